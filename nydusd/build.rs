@@ -1,4 +1,4 @@
-//! Notes which source this is built from, for `--version` and for the API. The snapshotter is built with it too.
+//! Records the commit and the compiler, for `--version` and the API. The snapshotter uses this script too.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ fn main() {
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()).filter(|text| !text.is_empty())
     };
     let commit = run("git", &["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
-    // The commit's time, not the clock's: the same source gives the same program.
+    // The commit time keeps the build reproducible.
     let time = run("git", &["show", "-s", "--format=%cI", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
     let compiler = std::env::var("RUSTC").unwrap_or_else(|_| "rustc".to_owned());
     let compiler = run(&compiler, &["--version"]).unwrap_or_else(|| "unknown".to_owned());
@@ -18,8 +18,8 @@ fn main() {
     println!("cargo::rustc-env=SHOAL_RUSTC={compiler}");
     println!("cargo::rustc-env=SHOAL_PROFILE={}", std::env::var("PROFILE").unwrap_or_default());
     println!("cargo::rerun-if-changed=../nydusd/build.rs");
-    // What is installed has to say its own commit: by that a running nydusd is replaced. While one develops, each commit would build
-    // everything again.
+    // A release build must report its exact commit, which decides whether a running nydusd is upgraded. Debug builds skip this, or every
+    // commit would cause a rebuild.
     let changes = if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         "../.git/logs/HEAD"
     } else {

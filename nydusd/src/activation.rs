@@ -1,4 +1,4 @@
-//! Sockets that a service manager listens on before a program starts, so that callers wait instead of being refused.
+//! Socket activation: the service manager listens before the program starts, so clients wait instead of being refused.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,20 +9,17 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::sys::shared;
 
-/// Variables by which a service manager says which descriptors it passes. They are not for the children of a program.
+/// The environment variables of socket activation. Child processes must not inherit them.
 pub const VARIABLES: [&str; 3] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"];
 
-/// Takes the sockets that were passed to this process. To be called once, before anything else is opened.
-///
-/// # Errors
-/// When what was passed is no descriptor.
+/// Takes the sockets that were passed to this process. Call once, before any file is opened.
 pub fn sockets() -> io::Result<Vec<UnixListener>> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
     let count = match (number(VARIABLES[0]), number(VARIABLES[1])) {
         (Some(pid), Some(count)) if pid == std::process::id() => i32::try_from(count).unwrap_or(0),
         _ => return Ok(Vec::new()),
     };
-    // They follow the standard ones.
+    // Passed descriptors follow stdin, stdout and stderr.
     let numbers: Vec<i32> = (3..3_i32.saturating_add(count)).filter(|number| is_open(*number)).collect();
     let close = |descriptor: OwnedFd| {
         fcntl(&descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;

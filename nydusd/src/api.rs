@@ -1,7 +1,4 @@
-//! The HTTP API on a daemon's unix socket: types, client and server.
-//!
-//! Whoever manages daemons (a snapshotter, `nydusctl`) and the daemon itself share the same types, so that
-//! they cannot disagree about a key.
+//! The types and the client of the HTTP API on a daemon's unix socket, shared by nydusd, the snapshotter and `nydusctl`.
 
 pub mod address;
 pub mod client;

@@ -1,12 +1,11 @@
-//! Asks the snapshotter, over its socket, for the current pull credential and for other sources of an image.
+//! Queries the snapshotter for an image's current pull credential and its alternative sources.
 //!
-//! The address is that of the program we replace, `SOCKET/api/v1/daemons/ID/backend`; it answers with the backend section of
-//! a configuration, `{"type": .., "config": {"auth": .., "registry_token": ..}}`. One daemon serves many images there, so the
-//! mountpoint of the image goes along as a query, which others ignore.
+//! The address is upstream's, `SOCKET/api/v1/daemons/ID/backend`. It returns the backend section of a configuration, `{"type": ..,
+//! "config": {"auth": .., "registry_token": ..}}`. A daemon serves many images, so the query carries the image's mountpoint, which other
+//! snapshotters ignore.
 //!
-//! Shoal's snapshotter also answers `backend/alternatives` with a list of such sections, without credentials. An entry may
-//! have `blobs`, if it holds only those, and `repository`: with that as a further query, `backend/credential` answers
-//! with its credential, and with another one for `refused=true`.
+//! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
+//! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,23 +22,22 @@ use tokio::time::Instant;
 
 use crate::api::client::{Client, ClientError, with_query};
 
-/// The environment variable that stands for `--backend-source`.
+/// The environment variable for `--backend-source`.
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
-/// How long one answer may take; behind it may be a helper that asks a cloud.
+/// The snapshotter may have to run a credential helper that calls a cloud service.
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// Between two attempts to reach a snapshotter that is restarting.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Where the current backend sections of this daemon's images are told.
+/// The snapshotter endpoint that returns the current backend section of each image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendSource {
     socket: PathBuf,
     path: String,
 }
 
-/// An address that does not lead to a backend section.
+/// An address that is not of the form `SOCKET/api/v1/...`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("invalid backend source `{0}`: expected a socket path followed by /api/v1/daemons/ID/backend")]
 pub struct InvalidSource(String);
@@ -64,10 +62,10 @@ struct Listed {
     repository: Option<String>,
 }
 
-/// The latest answers about one image, by question. A successor of nydusd inherits them.
+/// The latest responses for one image, by route and repository. A successor inherits them.
 pub(crate) type Answers = BTreeMap<String, Value>;
 
-/// Is told a question and its answer.
+/// Called with the key and the value of each response.
 type Keep = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
@@ -76,7 +74,7 @@ impl BackendSource {
         self.of_mount_with(mountpoint, Answers::new(), Box::new(|_, _| ()))
     }
 
-    /// As [`Self::of_mount`]. Each of the `inherited` answers stands in once for a snapshotter that is down.
+    /// As [`Self::of_mount`]. Each `inherited` response is used once if the snapshotter is down.
     pub(crate) fn of_mount_with(&self, mountpoint: &str, inherited: Answers, keep: Keep) -> CredentialSource {
         let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
         let mount = Arc::new(Mount { source: self.clone(), mountpoint, inherited, keep });
@@ -89,7 +87,7 @@ impl BackendSource {
     }
 }
 
-/// The questions about one image.
+/// The snapshotter client of one image.
 struct Mount {
     source: BackendSource,
     mountpoint: String,
@@ -112,7 +110,7 @@ impl Mount {
         }
     }
 
-    /// As [`Mount::get`], and waits for a snapshotter that is restarting: the read would fail without the answer.
+    /// As [`Self::get`], but waits for a restarting snapshotter: the read would fail without the response.
     async fn get_patiently(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
         let deadline = Instant::now() + LIMIT;
         loop {
@@ -145,7 +143,7 @@ impl Mount {
         CredentialSource::new(move || {
             let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
             async move {
-                // Every question but the first follows a refusal.
+                // Every request but the first follows a rejected credential.
                 let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
                 let section = mount.get_patiently("/credential", &query).await.map_err(|error| error.to_string())?;
@@ -156,7 +154,7 @@ impl Mount {
     }
 }
 
-/// Takes the credential out of a backend section.
+/// Extracts the credential from a backend section.
 fn credential(section: &Value) -> Result<Credential, String> {
     let text = |key: &str| section["config"][key].as_str().map(str::trim).filter(|text| !text.is_empty());
     match (text("auth"), text("registry_token")) {

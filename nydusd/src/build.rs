@@ -1,8 +1,8 @@
-//! Which build this is.
+//! Version and build information.
 
 use crate::api::types::BuildInfo;
 
-/// Returns the build.
+/// Returns the build information for the API.
 pub fn info() -> BuildInfo {
     BuildInfo {
         package_ver: concat!("v", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -13,7 +13,7 @@ pub fn info() -> BuildInfo {
     }
 }
 
-/// What `--version` prints after the program's name; tools look for the line that begins with `Git Commit:`.
+/// The output of `--version` after the program's name. Tools look for the line that begins with `Git Commit:`.
 pub const VERSION: &str = concat!(
     "Version: \tv",
     env!("CARGO_PKG_VERSION"),

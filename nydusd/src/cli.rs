@@ -1,7 +1,6 @@
-//! The command line, flag by flag that of the program we replace.
+//! The command line, with upstream's flags.
 //!
-//! Without a subcommand, and with `fuse`, a FUSE server is started. The other subcommands are known so that whoever
-//! calls them gets a clear answer.
+//! `fuse`, or no subcommand, starts a FUSE server. The other subcommands are parsed only to report that they are not supported.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -25,7 +24,7 @@ struct Cli {
     command: Option<Command>,
 }
 
-/// What any kind of daemon takes.
+/// Options of all subcommands.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
     /// Path to the daemon's administration API socket
@@ -71,7 +70,7 @@ pub struct Global {
     pub rlimit_nofile: u64,
 }
 
-/// What is done with pending requests of the kernel at a takeover.
+/// How pending FUSE requests are handled at a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FailoverPolicy {
     /// Leave them pending.
@@ -82,7 +81,7 @@ pub enum FailoverPolicy {
     Flush,
 }
 
-/// What a FUSE server takes.
+/// Options of the FUSE server.
 #[derive(Debug, Clone, Args)]
 pub struct Fuse {
     /// Directory for the FUSE mount
@@ -151,32 +150,32 @@ struct Rest {
     rest: Vec<OsString>,
 }
 
-/// A command line that can be acted upon.
+/// A validated command line for the FUSE server.
 #[derive(Debug, Clone)]
 pub struct Invocation {
-    /// What any kind of daemon takes.
+    /// Options of all subcommands.
     pub global: Global,
-    /// What a FUSE server takes.
+    /// Options of the FUSE server.
     pub fuse: Fuse,
-    /// Where the kernel shows the images.
+    /// The directory of the FUSE mount.
     pub mountpoint: PathBuf,
 }
 
-/// What a command line asks for.
+/// The action that a command line selects.
 #[derive(Debug, Clone)]
 pub enum Asked {
-    /// A FUSE server.
+    /// Run a FUSE server.
     Fuse(Box<Invocation>),
-    /// A service that does not exist here.
+    /// An unsupported subcommand.
     Unsupported(&'static str),
 }
 
-/// Returns the command, for documents and completions.
+/// Returns the clap command, for man pages and completions.
 pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Reads a command line, the program's name first.
+/// Parses a command line that starts with the program's name.
 pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Asked, clap::Error> {
     let mut command = Cli::command();
     let matches = command.try_get_matches_from_mut(args)?;

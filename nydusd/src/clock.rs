@@ -1,8 +1,8 @@
-//! Moments as text, in UTC.
+//! Timestamp formats, in UTC.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A moment, taken apart (proleptic Gregorian calendar, UTC).
+/// A UTC time in the proleptic Gregorian calendar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Moment {
     year: i64,
@@ -46,12 +46,12 @@ impl Moment {
         SystemTime::now().into()
     }
 
-    /// As in a log line: `2026-07-20 10:00:00.123456 +00:00`.
+    /// For log lines: `2026-07-20 10:00:00.123456 +00:00`.
     pub(crate) fn log(self) -> String {
         format!("{} {}.{:06} +00:00", self.date(), self.time(), self.nanos / 1_000)
     }
 
-    /// As the API tells when something was mounted: `2026-07-20 10:00:00.5 +00:00:00`.
+    /// For the API's mount time: `2026-07-20 10:00:00.5 +00:00:00`.
     pub(crate) fn api(self) -> String {
         let digits = format!("{:09}", self.nanos);
         let digits = match digits.trim_end_matches('0') {
@@ -61,7 +61,7 @@ impl Moment {
         format!("{} {}.{digits} +00:00:00", self.date(), self.time())
     }
 
-    /// As in HTTP: `Mon, 20 Jul 2026 10:00:00 GMT`.
+    /// For HTTP: `Mon, 20 Jul 2026 10:00:00 GMT`.
     pub(crate) fn http(self) -> String {
         const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
@@ -69,7 +69,7 @@ impl Moment {
         format!("{}, {:02} {month} {} {} GMT", DAYS[self.weekday], self.day, self.year, self.time())
     }
 
-    /// As in the name of a file: `20260720-100000`.
+    /// For file names: `20260720-100000`.
     pub(crate) fn file(self) -> String {
         let Self { year, month, day, hour, minute, second, .. } = self;
         format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")

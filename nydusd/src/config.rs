@@ -1,17 +1,13 @@
-//! The configuration of a mounted image, from the documents that people already have.
+//! The configuration of a mounted image, parsed from upstream's formats.
 //!
-//! Three dialects mean the same thing: "version 1" JSON (`device`, `mode`, `fs_prefetch`, ...), which every
-//! snapshotter writes, and "version 2" in JSON or TOML (`version = 2`, `backend`, `cache`, `rafs`). All become
-//! one [`Config`] without optional parts. Keys that nobody knows are accepted and named in
-//! [`Parsed::ignored`], because the programs we replace accept them too; wrong types and values never are,
-//! and the error names the key.
+//! Version 1 is JSON (`device`, `mode`, `fs_prefetch`, ...) and is what snapshotters write. Version 2 is JSON or TOML (`version = 2`,
+//! `backend`, `cache`, `rafs`). Both become one [`Config`]. Unknown keys are accepted, as upstream does, and listed in [`Parsed::ignored`].
+//! A wrong type or value is an error that names the key.
 //!
-//! A document without `host`, `repo` and the cache's table is valid: it is the template that a snapshotter fills in per image
-//! ([`template::Template`]). Only mounting needs them ([`Config::ready_to_mount`]).
+//! A document without `host`, `repo` and the cache table is a valid [`Template`], which a snapshotter fills in per image. Only a mount
+//! needs them ([`Config::ready_to_mount`]).
 //!
-//! Nothing in a document of theirs turns the verification of chunks off: `digest_validate` and
-//! `cache.validate` may ask for it, which is moot, since it is always on. Our own key
-//! `cache.skip_verification` does.
+//! Chunks are verified regardless of `digest_validate` and `cache.validate`. Only Shoal's key `cache.skip_verification` turns that off.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,13 +24,13 @@ pub mod template;
 pub use extensions::Extensions;
 pub use template::Template;
 
-/// Largest document that is read, in bytes (the limit of the program we replace).
+/// Maximum size of a document in bytes, as upstream.
 pub const MAX_SIZE: u64 = input::MAX_CONFIG;
 
-/// Longest time a cold read may take unless configured otherwise.
+/// The default deadline of a cold read.
 pub const READ_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Why a configuration cannot be used.
+/// An unusable configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -42,7 +38,7 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
     /// The document is larger than [`MAX_SIZE`].
@@ -54,7 +50,7 @@ pub enum ConfigError {
     /// The text is not JSON.
     #[error("failed to parse configuration information: invalid JSON: {0}")]
     Json(#[source] serde_json::Error),
-    /// The text is not TOML either.
+    /// The text is neither JSON nor TOML.
     #[error("failed to parse configuration information: neither JSON nor TOML: {}", text::report(&**.0))]
     Toml(#[source] Box<toml::de::Error>),
     /// The document is neither version 1 nor version 2.
@@ -65,7 +61,7 @@ pub enum ConfigError {
     Key {
         /// The path of the key, such as `device.cache.config.work_dir`.
         key: String,
-        /// What is wrong and what is wanted.
+        /// The problem and the expected value.
         why: String,
     },
 }
@@ -76,7 +72,7 @@ impl ConfigError {
     }
 }
 
-/// The dialect in which a document is written, for naming its keys as its author did.
+/// The format version of a document. Errors use its key names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// `device`, `mode`, `fs_prefetch`.
@@ -86,7 +82,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// Returns the path of a key of the backend's own table.
+    /// Returns the path of a key in the backend's table.
     pub fn backend_key(self, kind: &str, key: &str) -> String {
         match self {
             Self::V1 => format!("device.backend.config.{key}"),
@@ -95,14 +91,14 @@ impl Dialect {
     }
 }
 
-/// Where chunks are kept once fetched.
+/// Where fetched chunks are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheKind {
     /// Plain files in a directory (`blobcache`, `filecache`).
     Files,
     /// The kernel's cachefiles (`fscache`); not supported.
     Fscache,
-    /// Nowhere (`dummycache` or empty): chunks are fetched for each read.
+    /// No cache (`dummycache` or empty): chunks are fetched for each read.
     None,
 }
 
@@ -113,25 +109,24 @@ pub struct Cache {
     pub kind: CacheKind,
     /// The directory of the cache files.
     pub work_dir: PathBuf,
-    /// Whether the author asked to keep stored instead of plain bytes. Accepted, never done: a warm read would
-    /// pay for decompression each time.
+    /// Requests a cache of stored instead of plain bytes. Ignored: every warm read would pay for decompression.
     pub compressed: bool,
-    /// Whether the author asked for verification (it happens anyway).
+    /// Requests verification, which is on anyway.
     pub validate: bool,
-    /// Our own switch: chunks are *not* checked against their digests.
+    /// Disables the digest check of chunks. Only in Shoal.
     pub skip_verification: bool,
 }
 
-/// How the metadata tree is served.
+/// Filesystem settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rafs {
     /// `direct` or `cached`; both are served from the bootstrap's bytes.
     pub mode: String,
-    /// Window in bytes within which a reader's request may be enlarged (0 to 256 MiB).
+    /// The size up to which a read is amplified, in bytes (0 to 256 MiB).
     pub batch_size: u64,
     /// `digest_validate` of version 1.
     pub validate: bool,
-    /// Whether extended attributes are served even if the image does not say that it has any.
+    /// Whether extended attributes are served even if the image's flags declare none.
     pub enable_xattr: bool,
     /// Whether reads are counted per file.
     pub iostats_files: bool,
@@ -139,66 +134,66 @@ pub struct Rafs {
     pub access_pattern: bool,
     /// Whether recently read files are recorded.
     pub latest_read_files: bool,
-    /// What is fetched before anybody asks.
+    /// Prefetch settings.
     pub prefetch: Prefetch,
 }
 
-/// What is fetched before anybody asks.
+/// Prefetch settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prefetch {
-    /// Whether anything is.
+    /// Whether prefetch is enabled.
     pub enable: bool,
-    /// Requests under way at once (1 to 1,024).
+    /// Concurrent requests (1 to 1,024).
     pub threads: usize,
-    /// Bytes asked for at once (0 to 256 MiB).
+    /// Bytes per request (0 to 256 MiB).
     pub batch_size: u64,
     /// Bytes per second, 0 for no limit.
     pub bandwidth_limit: u64,
-    /// Whether everything is fetched after what was named.
+    /// Whether the rest of the image is fetched after the listed files.
     pub prefetch_all: bool,
-    /// Whether the author asked for one long request per blob.
+    /// Whether one streaming request per blob was requested.
     pub stream: bool,
 }
 
 impl Prefetch {
-    /// No prefetch at all.
+    /// Prefetch is not configured.
     pub const OFF: Self =
         Self { enable: false, threads: 8, batch_size: 1 << 20, bandwidth_limit: 0, prefetch_all: false, stream: false };
 
-    /// The author said that nothing is to be fetched in advance, not even what nydusd has learned by itself.
+    /// Prefetch is explicitly disabled, which also disables startup prefetch.
     pub const REFUSED: Self = Self { threads: 0, ..Self::OFF };
 }
 
-/// What one mounted image needs to know.
+/// The configuration of one mounted image.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
     /// The dialect of the document.
     pub dialect: Dialect,
-    /// Identifies the instance in the metrics of the cache.
+    /// Identifies the instance in the cache metrics.
     pub id: String,
-    /// Where blobs come from.
+    /// The source of blobs.
     pub backend: nydus_registry::Config,
-    /// Further places, carried for others and not used here.
+    /// Passed through and not used.
     pub external_backends: Vec<Value>,
-    /// Where chunks are kept.
+    /// The chunk cache.
     pub cache: Cache,
-    /// How the tree is served.
+    /// Filesystem settings.
     pub rafs: Rafs,
-    /// How long a cold read may take (5 to 100 s).
+    /// The deadline of a cold read (5 to 100 s).
     pub read_deadline: Duration,
 }
 
-/// A configuration together with what was not understood in its document.
+/// A configuration and the unknown keys of its document.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Parsed {
     /// The configuration.
     pub config: Config,
-    /// Paths of the keys that mean nothing to us.
+    /// Paths of the unknown keys.
     pub ignored: Vec<String>,
 }
 
 impl Parsed {
-    /// Logs one warning per key that means nothing to us. (That verification is off is said by the store.)
+    /// Logs a warning for each ignored key. The store warns about disabled verification.
     pub fn warn(&self) {
         for key in &self.ignored {
             tracing::warn!(key = %key, "unknown configuration key ignored");
@@ -229,13 +224,13 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     input::read_text(path, MAX_SIZE).map_err(failed)
 }
 
-/// Brings JSON or TOML into one shape.
+/// Parses JSON or TOML.
 fn to_value(text: &str) -> Result<Value, ConfigError> {
     if text.len() as u64 > MAX_SIZE {
         return Err(ConfigError::TooLarge { size: text.len() as u64 });
     }
     text::from_json(text).or_else(|json| {
-        // What begins like JSON is meant as JSON: an error of the TOML parser would only confuse its author.
+        // If the text starts like JSON, the TOML parser's error would only confuse.
         let mut lines = text::without_bom(text).lines().map(str::trim);
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).unwrap_or_default();
         let is_json = first.starts_with(['{', '/']);
@@ -245,7 +240,7 @@ fn to_value(text: &str) -> Result<Value, ConfigError> {
 }
 
 impl Config {
-    /// Returns the configuration that `--localfs-dir DIR` stands for: blobs and cache in one directory.
+    /// Returns the configuration of `--localfs-dir DIR`: blobs and cache in one directory.
     pub fn localfs(dir: &Path) -> Result<Self, ConfigError> {
         let dir = dir.to_string_lossy();
         let document = json!({
@@ -257,13 +252,13 @@ impl Config {
         Ok(document::resolve(&document)?.config)
     }
 
-    /// Returns how long one request of the kernel may take: half of [`Config::read_deadline`]. When bytes that it wanted to
-    /// read ahead do not come, the kernel asks for them once more before it tells the reader.
+    /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed read-ahead once
+    /// before it fails the reader.
     pub fn request_deadline(&self) -> Duration {
         self.read_deadline / 2
     }
 
-    /// Checks what only a mount needs: that the backend names its place and that the cache is one that we have.
+    /// Checks what only a mount needs: the backend's location and a supported cache.
     pub fn ready_to_mount(&self) -> Result<(), ConfigError> {
         match &self.backend {
             nydus_registry::Config::Registry(registry) => {
@@ -299,18 +294,18 @@ impl Config {
         }
     }
 
-    /// Returns the configuration as a version 2 document without secrets, for whoever asks over the API.
+    /// Returns the configuration as a version 2 document without secrets, for the API.
     pub fn echo(&self) -> Value {
         let mut table = self.backend_table();
         hide_secrets(&mut table);
         self.with_backend(table)
     }
 
-    /// Returns the configuration as a version 2 document that stands for the same, secrets included.
+    /// Returns an equivalent version 2 document, secrets included.
     pub(crate) fn document(&self) -> Value {
         let mut document = self.with_backend(self.backend_table());
         if self.rafs.prefetch == Prefetch::OFF {
-            // What was left unsaid stays so.
+            // Unset must stay distinct from disabled.
             document["cache"]["prefetch"].take();
             document["rafs"]["prefetch"].take();
         }
@@ -380,7 +375,7 @@ impl Config {
     }
 }
 
-/// Removes what grants access, wherever it is in a backend's table.
+/// Removes credentials at any depth of a backend's table.
 fn hide_secrets(value: &mut Value) {
     match value {
         Value::Object(map) => {

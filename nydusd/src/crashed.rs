@@ -1,4 +1,4 @@
-//! What a daemon that was killed leaves behind: a mount that answers nothing, and a socket that nobody listens on.
+//! Recovery at startup from stale mounts, stale sockets and removed directories.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -10,11 +10,9 @@ use nix::errno::Errno;
 use crate::api::address::Address;
 use crate::sys::mount;
 
-/// How long a mount may take to say that it lives.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Returns whether an earlier daemon with the same places was killed: its mount is there, its socket file, too, and nobody
-/// answers. A mount whose server died is noticed without a socket as well.
+/// Returns whether a killed daemon left a FUSE mount at `mountpoint`: its socket has no listener, or the mount is disconnected.
 pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
     let fuse = matches!(mount::mounted(mountpoint), Ok(Some(mounted)) if mounted.fstype.starts_with("fuse"));
     if !fuse {
@@ -28,9 +26,8 @@ fn answers(socket: &Path) -> bool {
     Address::of(socket).and_then(|address| UnixStream::connect(address.path())).is_ok()
 }
 
-/// Returns whether a mount has lost its server: the kernel then answers with ENOTCONN. Attributes may still come from its
-/// cache, so the question must be one that it always passes on. If there is a server that does not answer, the thread that
-/// asks is left waiting: such a mount is not ours to take away.
+/// Returns whether the mount fails with ENOTCONN. It uses `statvfs`, which the kernel never answers from its cache. A server that hangs
+/// counts as alive, and the probing thread is left waiting.
 fn dead(mountpoint: &Path) -> bool {
     let mountpoint = mountpoint.to_owned();
     let (sender, answer) = mpsc::channel();
@@ -38,9 +35,9 @@ fn dead(mountpoint: &Path) -> bool {
     matches!(answer.recv_timeout(PATIENCE), Ok(Some(Errno::ENOTCONN)))
 }
 
-/// Takes dead mounts out of the tree, so that a new one is not put above them.
+/// Detaches stale mounts, so that the new one is not stacked on them.
 pub fn clear(mountpoint: &Path) {
-    // Several, if a daemon was killed several times.
+    // There is one for each killed daemon.
     for _ in 0..64 {
         if !dead(mountpoint) {
             return;

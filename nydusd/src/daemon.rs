@@ -1,8 +1,7 @@
-//! The daemon: one mount of the kernel, the images in it, and what state all that is in.
+//! The daemon: one FUSE mount, its images and its life cycle.
 //!
-//! States are those of the program we replace: INIT until the kernel has its mount, READY in between, RUNNING while
-//! requests are served, STOPPED at the end. What happens to images (mount, unmount, remount) blocks and may
-//! take a while; callers run it on a thread of its own, and each mountpoint is worked on by one of them at a time.
+//! The states are upstream's: INIT without a mount, READY during a takeover, RUNNING while it serves, STOPPED at shutdown. Mount, unmount
+//! and remount block, so callers run them on a blocking thread. They are serialized per mountpoint.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
@@ -33,31 +32,31 @@ mod succession;
 
 pub use succession::Termination;
 
-/// How long the end may take while reads are under way. With what follows it stays below 5 s.
+/// How long shutdown waits for reads in progress. The whole shutdown stays below 5 s.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How long a change at a mountpoint waits for the one before it.
+/// How long an operation waits for the previous one on the same mountpoint.
 const TURN: Duration = Duration::from_secs(4);
 
-/// How long the cache may take to reach the disk at the end.
+/// How long shutdown waits for the cache to be synced.
 const CLOSING: Duration = Duration::from_millis(1000);
 
-/// Why the daemon does not do what it is asked.
+/// A failed daemon operation.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// The image cannot be opened.
     #[error(transparent)]
     Instance(Box<InstanceError>),
-    /// The mountpoint does not fit.
+    /// The mountpoint is invalid, in use or not mounted.
     #[error(transparent)]
     Tree(#[from] TreeError),
-    /// The kind of filesystem does not exist here.
+    /// The filesystem type is unknown.
     #[error("invalid argument `only 'rafs' and 'passthrough_fs' are supported, but {0} was specified`")]
     FsType(String),
-    /// The kind of filesystem exists elsewhere.
+    /// The filesystem type is upstream's `passthrough_fs`, which is not supported.
     #[error("invalid argument `passthrough_fs is not supported by this daemon`")]
     Passthrough,
-    /// Another image has other ideas about the same cache directory.
+    /// Another image uses the cache directory with a different verification setting.
     #[error(
         "RAFS failed to handle request, Failed to configure device: cache directory {} is in use with chunk \
          verification switched {}: give this image another work_dir", dir.display(), if *verified { "on" } else { "off" }
@@ -65,30 +64,30 @@ pub enum DaemonError {
     Verification {
         /// The directory.
         dir: PathBuf,
-        /// Whether it is on there.
+        /// Whether verification is on for it.
         verified: bool,
     },
-    /// The event does not fit the state.
+    /// The event is not valid in the current state.
     #[error("UnexpectedEvent(\"{0}\")")]
     Unexpected(&'static str),
-    /// Not yet.
+    /// The daemon has no mount yet.
     #[error("NotReady")]
     NotReady,
-    /// Somebody else changes what is mounted there, and takes long.
+    /// Another operation on the mountpoint is still in progress.
     #[error("another operation on {0} is in progress: try again")]
     Busy(String),
-    /// Never.
+    /// The operation needs a supervisor or a holder.
     #[error("Unsupported")]
     Unsupported,
-    /// The level of the log is none.
+    /// The log level is invalid.
     #[error("`{0}` is not a log level")]
     LogLevel(String),
-    /// The kernel does not mount.
+    /// The FUSE mount or its takeover failed.
     #[error("could not mount at {}: {source}", mountpoint.display())]
     Kernel {
-        /// Where.
+        /// The mountpoint.
         mountpoint: PathBuf,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
 }
@@ -99,7 +98,7 @@ impl From<InstanceError> for DaemonError {
     }
 }
 
-/// What a daemon is told at its start.
+/// A daemon's startup settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// `--id`.
@@ -108,18 +107,18 @@ pub struct Settings {
     pub supervisor: Option<PathBuf>,
     /// `--backend-source`.
     pub backend_source: Option<BackendSource>,
-    /// What the kernel is told.
+    /// Options of the FUSE session.
     pub session: crate::fuse::session::Options,
-    /// Changes the level of the log.
+    /// Changes the log level.
     pub log: LevelControl,
 }
 
-/// How a daemon ends.
+/// The shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// The mount goes, too.
+    /// Unmount and exit.
     Stop,
-    /// The mount stays, for a successor.
+    /// Exit and leave the mount to a successor.
     Leave,
 }
 
@@ -137,18 +136,18 @@ struct Inner {
     pools: Pools,
     state: Mutex<State>,
     stores: Mutex<HashMap<PathBuf, Store>>,
-    /// Mountpoints at which something is being done, and a bell for those who wait for their turn.
+    /// Mountpoints with an operation in progress. `changed` is notified when one ends.
     changing: Mutex<HashSet<String>>,
     changed: Condvar,
     dynamic: Mutex<Values>,
     certificates: Mutex<reopen::Certificates>,
-    /// What the snapshotter has said, by mountpoint.
+    /// The snapshotter's responses, by mountpoint.
     answers: Mutex<BTreeMap<String, Answers>>,
-    /// The tie to the process by which a successor finds what this one leaves.
+    /// The connection to the holder.
     link: OnceLock<Arc<Link>>,
-    /// The socket of the holder that will hand over the connection.
+    /// The socket of the holder to take over from, in state READY.
     awaited: Mutex<Option<PathBuf>>,
-    /// Rings when there is something to serve.
+    /// Notified when the session starts.
     serves: Notify,
     ending: CancellationToken,
 }
@@ -161,7 +160,7 @@ struct State {
 }
 
 impl Daemon {
-    /// Makes a daemon in state INIT.
+    /// Creates a daemon in state INIT.
     pub fn new(settings: Settings, runtime: Handle) -> Self {
         let state = State { reported: DaemonState::Init, session: None, ending: Ending::Stop };
         Self(Arc::new(Inner {
@@ -200,11 +199,9 @@ impl Daemon {
         Ok(())
     }
 
-    /// Answers the event Start.
-    ///
-    /// After a takeover it waits until the last daemon is gone, and blocks for as long.
+    /// Handles the Start event: READY to RUNNING. Blocks until the previous daemon has exited.
     pub fn start(&self) -> Result<(), DaemonError> {
-        // READY is only met after a takeover.
+        // READY occurs only during a takeover.
         let reported = self.state().reported;
         match reported {
             DaemonState::Ready => self.apply(),
@@ -212,7 +209,7 @@ impl Daemon {
         }
     }
 
-    /// Answers the event Takeover: asks the supervisor what there is to take over. Blocks.
+    /// Handles the Takeover event: loads the state from the supervisor. Blocks.
     pub fn take_over(&self) -> Result<(), DaemonError> {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
@@ -222,7 +219,7 @@ impl Daemon {
         }
     }
 
-    /// Answers the request to tell the supervisor what a successor needs. Blocks.
+    /// Sends the state for a successor to the supervisor. Blocks.
     pub fn send_fd(&self) -> Result<(), DaemonError> {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
@@ -232,18 +229,18 @@ impl Daemon {
         }
     }
 
-    /// Asks the daemon to end. [`Daemon::ended`] carries it out.
+    /// Requests shutdown, which [`Daemon::ended`] performs.
     pub fn end(&self, ending: Ending) {
         self.state().ending = ending;
         self.0.ending.cancel();
     }
 
-    /// Fires when the daemon was asked to end.
+    /// Returns a token that is cancelled when shutdown is requested.
     pub fn ending(&self) -> CancellationToken {
         self.0.ending.clone()
     }
 
-    /// Waits until the daemon was asked to end, or its mount is gone; then ends within 5 s.
+    /// Waits for a shutdown request or an external unmount, then shuts down within 5 s.
     pub async fn ended(&self) {
         let session = self.served_or_ending().await;
         let gone = match &session {
@@ -280,7 +277,7 @@ impl Daemon {
         }
     }
 
-    /// Does what is better done once the kernel is being served.
+    /// Runs [`Session::tune`], if there is a session.
     pub fn tune(&self) {
         let session = self.state().session.clone();
         if let Some(session) = session {
@@ -288,28 +285,28 @@ impl Daemon {
         }
     }
 
-    /// Returns the requests of the kernel that are being served.
+    /// Returns the FUSE requests in progress.
     pub fn inflight(&self) -> Vec<crate::api::types::Inflight> {
         let session = self.state().session.clone();
         session.map(|session| session.slots().inflight()).unwrap_or_default()
     }
 
-    /// Returns the last failures.
+    /// Returns the log of recent errors.
     pub fn events(&self) -> &EventLog {
         &self.0.events
     }
 
-    /// Returns what is mounted.
+    /// Returns the tree of mounts.
     pub fn namespace(&self) -> &Namespace {
         &self.0.namespace
     }
 
-    /// Changes the level of the log.
+    /// Changes the log level.
     pub fn set_log_level(&self, level: &str) -> Result<(), DaemonError> {
         if self.0.settings.log.set(level) { Ok(()) } else { Err(DaemonError::LogLevel(level.to_owned())) }
     }
 
-    /// Describes the daemon; `mounts` asks for what is mounted, too.
+    /// Describes the daemon and, with `mounts`, its images.
     pub fn info(&self, mounts: bool) -> DaemonInfo {
         let state = self.state().reported;
         let collection = mounts && state != DaemonState::Init;
@@ -335,7 +332,7 @@ impl Daemon {
         self.0.namespace.all().into_iter().map(describe).collect()
     }
 
-    /// Returns the values that were changed while mounted: of one mount, or of all with its mountpoint before each key.
+    /// Returns the runtime settings of one mount, or those of all mounts with keys of the form `mountpoint:key`.
     pub fn dynamic(&self, id: Option<&str>) -> BTreeMap<String, String> {
         let all = lock(&self.0.dynamic);
         match id {
@@ -347,7 +344,7 @@ impl Daemon {
         }
     }
 
-    /// Changes values while mounted; false if a key is not known, or if it is not clear which mount is meant.
+    /// Changes runtime settings of a mount. Returns false if a key is unknown, or if `id` does not select one mount.
     pub fn set_dynamic(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> bool {
         const KNOWN: [&str; 3] = ["registry_auth", "proxy_url", "dragonfly_scheduler_endpoint"];
         let instance = match (id, self.0.namespace.all().as_slice()) {
@@ -367,7 +364,7 @@ impl Daemon {
         true
     }
 
-    /// Tells the kernel that names changed.
+    /// Invalidates names in the kernel's cache.
     fn revoke(&self, changed: &[Changed]) {
         let session = self.state().session.clone();
         if let Some(session) = session {

@@ -1,4 +1,4 @@
-//! The last failures of sources, for whoever asks a daemon what ails it.
+//! Recent backend errors, for the API.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -6,13 +6,11 @@ use std::sync::{Mutex, PoisonError};
 use crate::api::types::Events;
 use crate::clock::Moment;
 
-/// Most failures that are kept.
 const MOST: usize = 500;
 
-/// Most bytes that are kept.
 const MOST_BYTES: usize = 51_200;
 
-/// A ring of the last failures.
+/// A ring buffer of recent errors.
 #[derive(Debug, Default)]
 pub struct EventLog(Mutex<Ring>);
 
@@ -24,7 +22,7 @@ struct Ring {
 }
 
 impl EventLog {
-    /// Adds a failure, dropping the oldest as room is needed.
+    /// Adds an error, and drops the oldest ones beyond the limits.
     pub fn push(&self, text: &str) {
         let entry = format!("{} - {text}", Moment::now().http());
         let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,7 +36,7 @@ impl EventLog {
         }
     }
 
-    /// Returns what is kept.
+    /// Returns the current contents.
     pub fn snapshot(&self) -> Events {
         let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Events {

@@ -1,14 +1,11 @@
-//! Survival of a dead nydusd: the kernel's connection and its unanswered requests pass to a successor.
+//! Failover: when nydusd dies, its FUSE connection and unanswered requests pass to a successor.
 //!
-//! A small process, the *holder*, keeps the descriptor of the connection and the memory in which requests stand ([`requests`]). It watches
-//! nydusd, and when nydusd dies it starts the same program with the same command line, which gets both. For containers the death of
-//! nydusd is a pause. nydusd watches its holder in turn and starts another one when it is gone, so mounts are lost only if both die at
-//! once.
+//! A small process, the *holder*, keeps the connection's descriptor and the shared request memory. When nydusd dies, the holder starts the
+//! same program with the same command line and passes both to it, so containers only see a pause. nydusd in turn restarts a dead holder, so
+//! mounts are lost only if both die at once.
 //!
-//! The holder is started by nydusd itself, and only if the variable [`VARIABLE`] asks for it. Both are the same program; what a process is
-//! to be is told by the variable as well, and not by the command line, which stays as its owner wrote it. `pkill nydusd` finds no holder.
-//!
-//! [`requests`]: crate::fuse
+//! nydusd starts the holder if [`VARIABLE`] is set to [`ON`]. Both are the same program, and the variable also selects the role, so the
+//! command line stays unchanged. `pkill nydusd` does not match the holder.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,40 +27,39 @@ pub(crate) use link::Link;
 pub(crate) use message::Inheritance;
 pub use program::runs;
 
-/// The environment variable that says what a process is: [`ON`], or one of two values that processes of ours give each other.
+/// The environment variable that selects the [`Role`]: [`ON`], or one of two internal values.
 pub const VARIABLE: &str = "NYDUSD_FAILOVER";
 
-/// The value of [`VARIABLE`] with which nydusd has a holder.
+/// The value of [`VARIABLE`] that enables failover.
 pub const ON: &str = "on";
 
-/// The name of a holder's process. Its command line is this name behind an `@`, and where it [listens](holder_socket).
+/// The holder's process name. Its command line is `@`, this name, and its [socket](holder_socket).
 pub const HOLDER_NAME: &str = "nydus-holder";
 
 const HOLDER: &str = "holder";
 const SUCCESSOR: &str = "successor";
 
-/// The argument with which the program says what it can take over, and ends: see [`layouts`].
+/// The flag that makes the program print its [`layouts`] and exit.
 pub const LAYOUT_FLAG: &str = "--failover-layout";
 
-/// Returns the version of all that a dead nydusd leaves to its successor.
+/// Returns the version of the failover state.
 pub fn layout() -> String {
     format!("{:#x}", crate::fuse::requests::LAYOUT)
 }
 
-/// Returns what the program prints for [`LAYOUT_FLAG`]. Holders of layout 1 add no argument, and expect their own layout alone; later
-/// ones ask for `all`.
+/// Returns the output of [`LAYOUT_FLAG`]. Holders of layout 1 pass no argument and expect exactly their layout; later ones pass `all`.
 pub fn layouts(all: bool) -> String {
     let first = format!("{:#x}", crate::fuse::requests::LAYOUT_1);
     if all { format!("{first} {}", layout()) } else { first }
 }
 
-/// What this process is.
+/// The role of this process.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Role {
-    /// A nydusd that is not succeeded when it dies.
+    /// A nydusd without failover.
     Alone,
-    /// A nydusd that has a holder.
+    /// A nydusd that starts a holder.
     First,
     /// A nydusd that takes over from a dead one.
     Successor,
@@ -72,7 +68,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Reads the environment. To be called before there are other threads.
+    /// Reads the role from the environment. Call before other threads exist.
     pub fn of_this_process() -> Self {
         match std::env::var(VARIABLE).as_deref() {
             Ok(ON) => {
@@ -81,7 +77,7 @@ impl Role {
             }
             Ok(SUCCESSOR) => {
                 be_named(c"nydusd");
-                // A holder takes signals in another way, and blocks them for that.
+                // The signal mask is inherited from the holder, which blocks signals for its signalfd.
                 if let Err(error) = SigSet::all().thread_unblock() {
                     tracing::debug!(%error, "cannot unblock signals");
                 }
@@ -94,51 +90,44 @@ impl Role {
     }
 }
 
-/// The kernel hangs up on a process that is stopped when its parent dies. To be called before there are other threads.
+/// The kernel sends SIGHUP to a stopped process when its parent dies. Call before other threads exist.
 fn outlive_the_holder() {
     if let Err(error) = SigSet::from(Signal::SIGHUP).thread_block() {
         tracing::debug!(%error, "cannot ignore SIGHUP");
     }
 }
 
-/// What a dead nydusd left.
+/// The FUSE connection and request memory of a dead nydusd.
 #[derive(Debug)]
 pub struct Inherited(Inheritance);
 
 impl Inherited {
-    /// Takes it from the holder that started this process.
-    ///
-    /// # Errors
-    /// When this process was not started by a holder.
+    /// Receives the state from the holder. Fails if this process was not started by one.
     pub fn receive() -> io::Result<Self> {
         Inheritance::receive().map(Self)
     }
 
-    /// Has a daemon serve it. Blocks until it does.
-    ///
-    /// # Errors
-    /// When what was left cannot be read.
+    /// Makes `daemon` serve this state, and blocks until it does. Fails if the state cannot be read.
     pub fn take_over(self, daemon: &Daemon, apisock: Option<&Path>) -> Result<(), DaemonError> {
         daemon.succeed(self.0, apisock.map(holder_socket))
     }
 }
 
-/// Returns where the holder of the nydusd with this API socket listens.
+/// Returns the holder's socket path for an API socket.
 pub fn holder_socket(apisock: &Path) -> PathBuf {
     let mut name = apisock.as_os_str().to_owned();
     name.push(".holder");
     name.into()
 }
 
-/// Gives this process the name by which people look for it: the kernel takes it from the path that was executed, which is that of a
-/// descriptor.
+/// The kernel takes the process name from the executed path, which is a descriptor's under `/proc`.
 fn be_named(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
         tracing::debug!(%error, "cannot set the process name");
     }
 }
 
-/// Makes the directory of a socket or a log again, after an operator has removed it.
+/// Recreates the directory of a socket or a log file, which an operator may have removed.
 pub fn restore_directory(file: &Path) -> io::Result<()> {
     nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
 }

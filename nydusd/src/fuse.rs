@@ -1,9 +1,8 @@
-//! The kernel's requests: where they come in, who serves them, and what they are answered.
+//! The FUSE server.
 //!
-//! A [`session::Session`] owns the connection and a pool of threads. Each thread reads one request, serves it and reads the next;
-//! whenever the last idle one takes a request another is started. Reads that wait for the network get only a part of the pool, so
-//! they never stand in front of one whose bytes are here. [`filesystem`] turns requests into questions to the images in the
-//! [`namespace::Namespace`], and [`errno`] turns what went wrong into numbers.
+//! A [`Session`] owns the connection and a thread pool. Each thread reads a request, serves it and reads the next; a new thread starts when
+//! the last idle one takes a request. Reads that wait for the network get only part of the pool, so they never delay cache hits.
+//! [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`] maps errors to error numbers.
 
 pub mod errno;
 pub mod filesystem;

@@ -1,16 +1,15 @@
-//! Limits of this process.
+//! Resource limits of this process.
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Most files that are asked for.
 const MOST: u64 = 1_000_000;
 
-/// Files that are left to the rest of the machine.
+/// Left to the rest of the machine.
 const LEFT: u64 = 16_384;
 
-/// Raises the number of files that may be open to `wanted`, as far as the system lets us; 0 leaves it alone. A lower limit
-/// than wanted is a warning: a daemon with a thousand files still serves.
+/// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning: the daemon works with
+/// a thousand files too.
 pub fn raise_open_files(wanted: u64) {
     if wanted == 0 {
         return;
@@ -22,7 +21,7 @@ pub fn raise_open_files(wanted: u64) {
         return;
     }
     let result = match setrlimit(Resource::RLIMIT_NOFILE, wanted, wanted.max(hard)) {
-        // Only the privileged raise the hard limit; up to it everyone may go.
+        // Raising the hard limit needs privileges.
         Err(Errno::EPERM) => setrlimit(Resource::RLIMIT_NOFILE, wanted.min(hard), hard),
         other => other,
     };
@@ -38,7 +37,7 @@ pub fn raise_open_files(wanted: u64) {
     }
 }
 
-/// Keeps free memory in few places. To be called before there are other threads.
+/// Limits the number of malloc arenas. Call before other threads exist.
 pub fn hoard_less_memory() {
     crate::sys::allocator::be_modest();
 }

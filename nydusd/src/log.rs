@@ -1,7 +1,7 @@
-//! The log: one line per event, in the format that log scrapers of the program we replace expect.
+//! Logging: one line per event, in upstream's format.
 //!
-//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO name file and line. The level can
-//! be changed while the daemon runs, and a log file can be kept below a size.
+//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO add file and line. The level can be changed at
+//! runtime, and the log file can be rotated by size.
 
 use std::fmt;
 use std::fs::File;
@@ -25,24 +25,23 @@ use tracing_subscriber::{Registry, reload};
 use crate::clock::Moment;
 use crate::failover::restore_directory;
 
-/// Rotated files that are kept.
 const KEPT: usize = 10;
 
-/// Changes the level while the program runs. Cheap to clone.
+/// Changes the log level at runtime. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct LevelControl(Option<reload::Handle<Targets, Registry>>);
 
 impl LevelControl {
-    /// A control that controls nothing, where no log was set up.
+    /// Returns a control without effect, for a process without a log.
     pub fn none() -> Self {
         Self(None)
     }
 
-    /// Sets the level; false if `level` is none of off, error, warn, info, debug, trace (in any case).
+    /// Sets the level. Returns false unless it is off, error, warn, info, debug or trace, in any case.
     pub fn set(&self, level: &str) -> bool {
         let Some(level) = parse(level) else { return false };
         if let Some(handle) = &self.0 {
-            // Fails only if the subscriber is gone, and then nobody listens anyway.
+            // Fails only if the subscriber is gone.
             let _ = handle.reload(targets(level));
         }
         true
@@ -62,7 +61,7 @@ fn parse(level: &str) -> Option<LevelFilter> {
 }
 
 fn targets(level: LevelFilter) -> Targets {
-    // The FUSE crate prints whole replies when a reader was killed; the HTTP crates narrate every frame.
+    // The FUSE crate logs whole replies when a reader was killed, and the HTTP crates log every frame.
     let quiet = level.min(LevelFilter::WARN);
     Targets::new()
         .with_default(level)
@@ -70,7 +69,7 @@ fn targets(level: LevelFilter) -> Targets {
         .with_targets(["h2", "hyper", "hyper_util", "reqwest", "rustls", "mio", "tower"].map(|name| (name, quiet)))
 }
 
-/// Returns the file that `path` means: `.log` is appended where there is no extension.
+/// Appends `.log` to a path without an extension.
 pub fn with_extension(path: &Path) -> PathBuf {
     match path.extension() {
         Some(_) => path.to_owned(),
@@ -78,8 +77,7 @@ pub fn with_extension(path: &Path) -> PathBuf {
     }
 }
 
-/// Sets up the log of this process: to `file`, or to stderr. `rotation` is the size in MB at which a new file is begun; 0
-/// for never.
+/// Starts logging to `file`, or to stderr. `rotation` is the size in MB at which the file is rotated; 0 disables that.
 pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<LevelControl> {
     let sink = match file {
         Some(path) => Sink::File(Arc::new(Mutex::new(LogFile::open(with_extension(path), rotation << 20)?))),
@@ -103,7 +101,6 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
     Ok(LevelControl(Some(handle)))
 }
 
-/// The format of a line.
 struct Line;
 
 impl<S, N> FormatEvent<S, N> for Line
@@ -151,7 +148,7 @@ impl Write for Sink {
     }
 }
 
-/// A file that is renamed away when it has grown too long.
+/// A log file that is rotated by size.
 struct LogFile {
     path: PathBuf,
     file: File,
@@ -167,14 +164,14 @@ impl LogFile {
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // An operator has cleared the directory. Where it cannot be made again, the log goes on in the deleted file.
+        // The file was deleted. If it cannot be recreated, logging continues in the deleted file.
         if self.file.metadata().is_ok_and(|file| file.nlink() == 0)
             && let Ok(fresh) = restore_directory(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
         {
             *self = fresh;
         }
         if self.limit > 0 && self.written > 0 && self.written + line.len() as u64 > self.limit {
-            // Where rotation fails the log goes on in the old file: a long log is better than none.
+            // If rotation fails, logging continues in the old file.
             let _ = self.rotate();
         }
         let len = self.file.write(line)?;

@@ -1,4 +1,4 @@
-//! `nydusd`: reads the command line, starts a daemon and waits for its end.
+//! `nydusd`: parses the command line and runs a daemon.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -73,13 +73,13 @@ fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
         .build()
         .context("could not start the async runtime")?;
     let result = runtime.block_on(serve(invocation, role, log));
-    // The runtime is left to the end of the process. Threads that serve the kernel may still wait on it; shut down under
-    // them it would make them panic, and waiting for them could take until their deadline.
+    // FUSE threads may still block on the runtime. Shutting it down would make them panic, and joining them could take until their
+    // deadline.
     std::mem::forget(runtime);
     result
 }
 
-/// Opens the log. A successor serves whatever has become of the file.
+/// Opens the log. A successor falls back to stderr, because it must serve in any case.
 fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelControl> {
     let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
     let opened = match (global.log_file.as_deref(), role) {
@@ -113,7 +113,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         Role::Successor => Some(Inherited::receive().context("could not take over from the previous nydusd")?),
         _ => None,
     };
-    // A mount without a server must not be looked at: the answer would be for this process to give.
+    // A successor must not probe the mount: the request would wait for this very process.
     let crashed = inherited.is_none() && crashed::detect(&invocation.mountpoint, global.apisock.as_deref());
     if crashed && global.supervisor.is_none() && !global.upgrade {
         tracing::warn!(mountpoint = %invocation.mountpoint.display(), "detaching stale mount");
@@ -169,7 +169,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
             }
         }
         let tuned = daemon.clone();
-        // Before anybody knows of the mount: one that is being looked at cannot be unmounted.
+        // Before the API reports the mount: it cannot be unmounted during the `stat`.
         tokio::task::spawn_blocking(move || tuned.tune()).await?;
     }
     let api = match &global.apisock {
@@ -221,8 +221,7 @@ fn terminate_on(signal: &str, daemon: &Daemon) {
     }
 }
 
-/// Returns who knows the current pull credential. A snapshotter names itself in the environment, which a daemon that does
-/// not know the flag passes over.
+/// Returns `--backend-source` or its environment variable. A snapshotter uses the variable, which daemons without the flag ignore.
 fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>> {
     match std::env::var(BACKEND_SOURCE) {
         Ok(text) if global.backend_source.is_none() && !text.is_empty() => {
@@ -232,7 +231,7 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
     }
 }
 
-/// Returns what the command line says to mount.
+/// Returns the image that the command line mounts.
 fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
     let (global, fuse) = (&invocation.global, &invocation.fuse);
     let Some(bootstrap) = &fuse.bootstrap else {
@@ -243,7 +242,7 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Ex
         (Some(path), _) => {
             let mut template =
                 config::Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
-            // A pull secret that must not be in a file.
+            // Keeps the pull secret out of the configuration file.
             if let Ok(auth) = std::env::var("IMAGE_PULL_AUTH")
                 && template.backend_type() == Some(BackendKind::Registry)
             {

@@ -1,7 +1,6 @@
-//! What one mounted filesystem counts: calls, errors, bytes and times, and per file if asked to.
+//! The counters of one mounted filesystem: calls, errors, bytes and latencies.
 //!
-//! Counting is always on and costs a few uncontended atomics per request. What is kept per file costs memory per
-//! file and is kept only where the configuration asks for it.
+//! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the configuration enables them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,7 +11,7 @@ use nydus_rafs::Ino;
 
 use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
 
-/// The operations that are counted, in the order of the API.
+/// The counted operations, in the API's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "these are the names of FUSE's operations")]
 pub enum Op {
@@ -33,10 +32,10 @@ pub enum Op {
     BatchForget,
 }
 
-/// Upper bounds of the size classes of reads, in bytes; the last class has none.
+/// Upper bounds of the read size buckets, in bytes; the last bucket has none.
 const SIZES: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
 
-/// Upper bounds of the latency classes of reads, in microseconds; the last class has none.
+/// Upper bounds of the read latency buckets, in microseconds; the last bucket has none.
 const LATENCIES: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
 
 type Row = [AtomicU64; 15];
@@ -60,7 +59,7 @@ pub struct FsCounters {
 }
 
 impl FsCounters {
-    /// Starts at zero; the switches are those of the configuration.
+    /// Creates counters with the configuration's per-file options.
     pub fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
         Self {
             count_files: AtomicBool::new(count_files),
@@ -70,7 +69,7 @@ impl FsCounters {
         }
     }
 
-    /// Counts one call and what became of it.
+    /// Counts one call.
     pub fn call(&self, op: Op, ino: Ino, ok: bool, took: Duration) {
         let index = op as usize;
         self.hits[index].fetch_add(1, Ordering::Relaxed);
@@ -147,7 +146,7 @@ impl FsCounters {
         }
     }
 
-    /// Returns the counters per inode; `None` if they are not kept.
+    /// Returns the counters per inode; `None` if they are disabled.
     pub fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
         let kept = self.count_files.load(Ordering::Relaxed);
         kept.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())

@@ -1,5 +1,4 @@
-//! The only place where the compiler's proofs end: memory that a library hands out as raw pointers, and
-//! structures of the C library that have no constructor.
+//! System calls and raw memory. All unsafe code of the crate is here.
 
 #![expect(unsafe_code, reason = "this module is where the unsafe code lives")]
 

@@ -1,26 +1,23 @@
-//! Addresses of unix sockets whose paths are longer than an address may be.
+//! Unix socket addresses for paths that exceed the length limit.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-/// Bytes that the address of a unix socket can hold, without the final zero.
+/// Maximum length of a unix socket address, without the terminating NUL.
 pub const LIMIT: usize = 107;
 
-/// Where to bind or connect: the socket's path or, if that is too long, a way through its open directory.
+/// A socket's path or, if that is too long, a path through `/proc/self/fd` and its open directory.
 #[derive(Debug)]
 pub struct Address {
     path: PathBuf,
-    /// The way leads through it as long as it is open.
+    /// Keeps the path valid.
     _directory: Option<File>,
 }
 
 impl Address {
-    /// Returns the address of the socket at `path`.
-    ///
-    /// # Errors
-    /// When the path is too long and its directory cannot be opened.
+    /// Returns the address of the socket at `path`. Fails if the path is too long and its directory cannot be opened.
     pub fn of(path: &Path) -> io::Result<Self> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the socket path has no file name"));
@@ -33,7 +30,7 @@ impl Address {
         Ok(Self { path, _directory: Some(directory) })
     }
 
-    /// Returns the path to give to the system.
+    /// Returns the path for `bind` or `connect`.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -1,7 +1,4 @@
-//! Calls a daemon over its unix socket.
-//!
-//! One connection per call: calls are rare, and a daemon that was restarted in between must not be met on a
-//! connection to its predecessor.
+//! The API client. It opens one connection per call: calls are rare, and the daemon may restart between them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,45 +18,45 @@ use super::types::{
     Inflight, MountRequest, PrefetchMetrics, TraceChange,
 };
 
-/// How long a call may take unless told otherwise.
+/// The default timeout of a call.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest answer that is read, in bytes (per-file metrics of a large image are long).
+/// In bytes. The per-file metrics of a large image are long.
 const MAX_ANSWER: usize = 64 << 20;
 
-/// Why a call failed.
+/// A failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens on the socket.
+    /// The socket has no listener.
     #[error("cannot connect to {socket}: {source}")]
     Connect {
         /// The socket.
         socket: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// No answer in time.
+    /// The call timed out.
     #[error("{method} {path} on {socket} timed out after {} s", after.as_secs())]
     Timeout {
         /// The socket.
         socket: PathBuf,
-        /// The verb.
+        /// The HTTP method.
         method: Method,
         /// Path and query.
         path: String,
-        /// The limit.
+        /// The timeout.
         after: Duration,
     },
-    /// The daemon refused.
+    /// The daemon returned an error.
     #[error("{method} {path} returned {status}: {}", body.message)]
     Refused {
-        /// The verb.
+        /// The HTTP method.
         method: Method,
         /// Path and query.
         path: String,
         /// The status.
         status: StatusCode,
-        /// What it said.
+        /// The response body.
         body: ErrorBody,
     },
     /// The connection broke.
@@ -67,39 +64,39 @@ pub enum ClientError {
     Broken {
         /// The socket.
         socket: PathBuf,
-        /// How.
+        /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The answer is not what this call returns.
+    /// The response cannot be parsed.
     #[error("invalid response to {method} {path}: {source}")]
     Answer {
-        /// The verb.
+        /// The HTTP method.
         method: Method,
         /// Path and query.
         path: String,
-        /// Why.
+        /// The cause.
         source: serde_json::Error,
     },
 }
 
 impl ClientError {
-    /// Returns whether the daemon said that the mountpoint is in use: mounting again is harmless.
+    /// Returns whether a mount failed because the mountpoint is in use.
     pub fn already_mounted(&self) -> bool {
         matches!(self, Self::Refused { body, .. } if body.message.contains("already exists"))
     }
 
-    /// Returns whether the daemon said that nothing is mounted there: unmounting again is harmless.
+    /// Returns whether an unmount failed because nothing is mounted there.
     pub fn not_mounted(&self) -> bool {
         matches!(self, Self::Refused { body, .. } if body.message.contains("doesn't exist"))
     }
 
-    /// Returns whether nobody lives behind the socket.
+    /// Returns whether connecting to the socket failed.
     pub fn nobody_there(&self) -> bool {
         matches!(self, Self::Connect { .. })
     }
 }
 
-/// A daemon's API. Cheap to clone.
+/// A client of one daemon. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Client {
     socket: PathBuf,
@@ -107,12 +104,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Names the socket; connects with each call.
+    /// Creates a client without connecting.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: socket.into(), timeout: TIMEOUT }
     }
 
-    /// Sets how long a call may take.
+    /// Sets the timeout of each call.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -123,7 +120,7 @@ impl Client {
         &self.socket
     }
 
-    /// Asks who answers, in which state, with which mounts.
+    /// Returns the daemon's version, state and mounts.
     pub async fn info(&self) -> Result<DaemonInfo, ClientError> {
         self.get("/api/v1/daemon").await
     }
@@ -134,22 +131,22 @@ impl Client {
         self.order(Method::PUT, "/api/v1/daemon", json(&body)).await
     }
 
-    /// Tells a daemon that is READY to serve.
+    /// Moves the daemon from READY to RUNNING.
     pub async fn start(&self) -> Result<(), ClientError> {
         self.order(Method::PUT, "/api/v1/daemon/start", Bytes::new()).await
     }
 
-    /// Tells the daemon to end without unmounting.
+    /// Makes the daemon exit without unmounting.
     pub async fn exit(&self) -> Result<(), ClientError> {
         self.order(Method::PUT, "/api/v1/daemon/exit", Bytes::new()).await
     }
 
-    /// Tells the daemon to hand its state and its descriptor to the supervisor.
+    /// Makes the daemon send its state to the supervisor.
     pub async fn send_fd(&self) -> Result<(), ClientError> {
         self.order(Method::PUT, "/api/v1/daemon/fuse/sendfd", Bytes::new()).await
     }
 
-    /// Tells the daemon to take state and descriptor over from the supervisor.
+    /// Makes the daemon load its state from the supervisor.
     pub async fn take_over(&self) -> Result<(), ClientError> {
         self.order(Method::PUT, "/api/v1/daemon/fuse/takeover", Bytes::new()).await
     }
@@ -160,19 +157,19 @@ impl Client {
         self.order(Method::POST, &path, json(request)).await
     }
 
-    /// Replaces what is mounted there.
+    /// Replaces the image at `mountpoint`.
     pub async fn remount(&self, mountpoint: &str, request: &MountRequest) -> Result<(), ClientError> {
         let path = with_query("/api/v1/mount", &[("mountpoint", mountpoint)]);
         self.order(Method::PUT, &path, json(request)).await
     }
 
-    /// Unmounts what is mounted there.
+    /// Unmounts the image at `mountpoint`.
     pub async fn umount(&self, mountpoint: &str) -> Result<(), ClientError> {
         let path = with_query("/api/v1/mount", &[("mountpoint", mountpoint)]);
         self.order(Method::DELETE, &path, Bytes::new()).await
     }
 
-    /// Returns the counters of a filesystem; without `id` that of the only one.
+    /// Returns the counters of a mount. `id` may be omitted if there is only one.
     pub async fn fs_metrics(&self, id: Option<&str>) -> Result<FsMetrics, ClientError> {
         self.get(&with_id("/api/v1/metrics", id)).await
     }
@@ -182,7 +179,7 @@ impl Client {
         self.get(&with_id("/api/v1/metrics/files", id)).await
     }
 
-    /// Returns the first accesses.
+    /// Returns the first access to each file.
     pub async fn pattern(&self, id: Option<&str>) -> Result<Vec<AccessPattern>, ClientError> {
         self.get(&with_id("/api/v1/metrics/pattern", id)).await
     }
@@ -202,44 +199,44 @@ impl Client {
         self.get(&with_id("/api/v1/metrics/prefetch", id)).await
     }
 
-    /// Returns the kernel's requests that are being served.
+    /// Returns the FUSE requests in progress.
     pub async fn inflight(&self) -> Result<Vec<Inflight>, ClientError> {
         let path = "/api/v1/metrics/inflight";
         let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
         if body.is_empty() { Ok(Vec::new()) } else { self.understand(Method::GET, path, &body) }
     }
 
-    /// Returns the last errors.
+    /// Returns the recent errors.
     pub async fn events(&self) -> Result<Events, ClientError> {
         self.get("/api/v1/daemon/events").await
     }
 
-    /// Returns the values that can change while mounted, secrets included.
+    /// Returns the runtime settings, secrets included.
     pub async fn config(&self, id: Option<&str>) -> Result<BTreeMap<String, String>, ClientError> {
         self.get(&with_id("/api/v1/config", id)).await
     }
 
-    /// Changes values such as `registry_auth` (base64 of `user:password`) of a mounted image.
+    /// Changes runtime settings of a mount, such as `registry_auth` (base64 of `user:password`).
     pub async fn set_config(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> Result<(), ClientError> {
         self.order(Method::PUT, &with_id("/api/v1/config", id), json(values)).await
     }
 
-    /// Returns the files that earlier starts of an image have read, as `nydusify optimize --prefetch-files` takes them.
+    /// Returns the files in an image's startup profile, in the format of `nydusify optimize --prefetch-files`.
     pub async fn learned_files(&self, id: Option<&str>) -> Result<Value, ClientError> {
         self.get(&with_id("/api/v1/profile", id)).await
     }
 
-    /// Begins or ends the recording of what readers wait for.
+    /// Starts or stops tracing reads.
     pub async fn record_trace(&self, enable: bool) -> Result<(), ClientError> {
         self.order(Method::PUT, "/api/v1/trace", json(&TraceChange { enable })).await
     }
 
-    /// Returns what was recorded, as trace events; `otherData` has the sums.
+    /// Returns the trace events; `otherData` has the totals.
     pub async fn trace(&self) -> Result<Value, ClientError> {
         self.get("/api/v1/trace").await
     }
 
-    /// Returns any answer as JSON; `Null` if there is none.
+    /// Sends any request and returns the JSON response, or `Null` for an empty one.
     pub async fn raw(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ClientError> {
         let (_, answer) = self.call(method.clone(), path, body).await?;
         if answer.is_empty() { Ok(Value::Null) } else { self.understand(method, path, &answer) }
@@ -258,7 +255,7 @@ impl Client {
         serde_json::from_slice(body).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
     }
 
-    /// Makes one call; returns status and body if the status says that it worked.
+    /// Returns status and body of a successful response.
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
         let after = self.timeout;
         match tokio::time::timeout(after, self.exchange(method.clone(), path, body)).await {
@@ -285,7 +282,7 @@ impl Client {
             .header("content-type", "application/json")
             .body(Full::new(body))
             .map_err(|error| broken(error.into()))?;
-        // The connection is driven beside the call, and dropped with it.
+        // The connection is polled together with the call, and dropped with it.
         let answer = async {
             let response = sender.send_request(request).await.map_err(|error| broken(error.into()))?;
             let status = response.status();
@@ -295,7 +292,7 @@ impl Client {
         tokio::pin!(connection, answer);
         let (status, body) = tokio::select! {
             answer = &mut answer => answer?,
-            // The daemon may close the connection with its answer: what was read of it still counts.
+            // The daemon may close the connection right after its response, which is still buffered.
             _ = &mut connection => answer.await?,
         };
         if status.is_success() {
@@ -320,7 +317,7 @@ fn with_id(path: &str, id: Option<&str>) -> String {
     }
 }
 
-/// Appends a query, percent-encoding what is not plainly safe.
+/// Appends a percent-encoded query.
 pub(crate) fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
     for (index, (key, value)) in pairs.iter().enumerate() {

@@ -1,7 +1,7 @@
-//! Serves a daemon's API on its unix socket.
+//! The API server.
 //!
-//! Paths, verbs, statuses and texts are those of the program we replace; `Call::read` has them all in one place.
-//! Unlike there, a slow call does not hold up the others: what blocks runs on a thread of its own.
+//! Paths, methods, statuses and messages are upstream's; `Call::parse` lists the routes. Blocking operations run on their own threads, so a
+//! slow call does not delay others as it does upstream.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,19 +30,18 @@ use crate::trace::TRACE;
 mod connections;
 mod metrics;
 
-/// Longest body of a request, in bytes.
+/// In bytes.
 const MAX_BODY: usize = 51_200;
 
-/// How long the body of a request may take.
 const BODY: Duration = Duration::from_secs(5);
 
-/// How long a mount or an unmount may take until the caller is told that it goes on.
+/// After this time a blocking operation is answered with 503, and continues in the background.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long calls that are under way at the end may take.
+/// How long shutdown waits for calls in progress.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-/// A served socket. The file goes with [`Api::close`].
+/// A running API server. [`Api::close`] removes its socket file.
 #[derive(Debug)]
 pub struct Api {
     path: PathBuf,
@@ -50,7 +49,7 @@ pub struct Api {
     task: JoinHandle<()>,
 }
 
-/// Listens on `path`, in the place of a socket that an earlier daemon left there.
+/// Listens on `path`, replacing a stale socket.
 pub fn serve(path: &Path, daemon: Daemon) -> anyhow::Result<Api> {
     let failed = || format!("could not serve the API on {}", path.display());
     match std::fs::symlink_metadata(path) {
@@ -69,7 +68,7 @@ pub fn serve(path: &Path, daemon: Daemon) -> anyhow::Result<Api> {
 }
 
 impl Api {
-    /// Removes the socket and waits shortly for calls that are under way.
+    /// Removes the socket and waits briefly for calls in progress.
     pub async fn close(self) {
         let _ = std::fs::remove_file(&self.path);
         self.stop.cancel();
@@ -77,11 +76,8 @@ impl Api {
     }
 }
 
-/// What is answered.
 enum Answer {
-    /// Done, nothing to say.
     Nothing,
-    /// JSON.
     Json(Vec<u8>),
 }
 
@@ -93,7 +89,7 @@ impl Answer {
     }
 }
 
-/// Why it is not.
+/// An error response.
 #[derive(Debug, PartialEq, Eq)]
 struct Refusal {
     status: StatusCode,
@@ -109,10 +105,10 @@ impl Refusal {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// What a failed mount, remount or unmount says.
+    /// The error of a mount, remount or unmount.
     fn mount(error: &DaemonError) -> Self {
         let mut text = error.to_string();
-        // Clients of the program we replace may look for the quotes and the stray back-tick; both are kept.
+        // Upstream's clients may match the quotes and the stray backtick.
         if text.starts_with("RAFS failed to handle request") {
             text.push('`');
         }
@@ -123,7 +119,7 @@ impl Refusal {
         Self::new(status, format!("Mount(MountFilesystem(Other({text:?})))"))
     }
 
-    /// What a refused event says.
+    /// The error of a state transition.
     fn event(context: &str, error: &DaemonError) -> Self {
         let (status, text) = match error {
             DaemonError::Unexpected(_) => (StatusCode::BAD_REQUEST, format!("{context}(DaemonAbnormal({error}))")),
@@ -137,7 +133,7 @@ impl Refusal {
     }
 }
 
-/// One call of the API, read from verb, path, query and body.
+/// A parsed request.
 #[derive(Debug, PartialEq, Eq)]
 enum Call {
     Info { mounts: bool },
@@ -230,8 +226,7 @@ impl Call {
     }
 }
 
-/// Takes a request apart as the server does and carries nothing out; returns whether it means something. `target` is the
-/// path with its query.
+/// Returns whether a request parses, without executing it. `target` is the path with its query.
 pub fn understands(method: &Method, target: &str, body: &[u8]) -> bool {
     let (path, text) = target.split_once('?').unwrap_or((target, ""));
     Call::read(method, path, &query(text), body).is_ok()
@@ -249,7 +244,6 @@ fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     })
 }
 
-/// Takes a query string apart.
 fn query(text: &str) -> BTreeMap<String, String> {
     let decode = |text: &str| {
         let bytes = text.as_bytes();
@@ -283,7 +277,6 @@ fn query(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Answers any request.
 async fn answer(State(daemon): State<Daemon>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let result = match read_body(body).await {
@@ -319,7 +312,7 @@ async fn read_body(body: Body) -> Result<Bytes, Refusal> {
     read.map_err(|_| Refusal::bad(format!("Body(\"truncated, or more than {MAX_BODY} bytes\")")))
 }
 
-/// Runs what blocks.
+/// Runs `work` on a blocking thread.
 async fn blocking<T: Send + 'static>(
     daemon: &Daemon,
     work: impl FnOnce(&Daemon) -> Result<T, DaemonError> + Send + 'static,
@@ -327,7 +320,7 @@ async fn blocking<T: Send + 'static>(
     let daemon = daemon.clone();
     let working = tokio::task::spawn_blocking(move || work(&daemon));
     let worked = tokio::time::timeout(PATIENCE, working).await.map_err(|_| {
-        // The work goes on: a repeat waits for its end.
+        // The operation continues, and a retry waits for it.
         let text = format!("Busy(\"still in progress after {} s: retry\")", PATIENCE.as_secs());
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;

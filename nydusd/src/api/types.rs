@@ -1,4 +1,4 @@
-//! What goes over a daemon's API socket, key by key as the program we replace writes it.
+//! The API's JSON types, with upstream's keys.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::prefetch::PrefetchMetrics;
 
-/// The state of a daemon as it reports it.
+/// The state of a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum DaemonState {
-    /// Started, serving the API, not mounted: waits for a takeover or a start.
+    /// Serves the API but has no mount; waits for a takeover or a start.
     Init,
     /// Mounted, not serving.
     Ready,
     /// Serving.
     Running,
-    /// About to end.
+    /// Shutting down.
     Stopped,
-    /// None of these.
+    /// Any other state.
     #[serde(other)]
     Unknown,
 }
@@ -35,14 +35,14 @@ impl std::fmt::Display for DaemonState {
     }
 }
 
-/// Begins or ends the recording of what readers wait for.
+/// The body of `PUT /api/v1/trace`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceChange {
-    /// Whether to record; a new recording takes the place of the last one.
+    /// Whether to record. A new trace replaces the previous one.
     pub enable: bool,
 }
 
-/// Which build of the program answers.
+/// The daemon's build.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BuildInfo {
@@ -50,7 +50,7 @@ pub struct BuildInfo {
     pub package_ver: String,
     /// Commit of the source.
     pub git_commit: String,
-    /// When it was built.
+    /// Build time.
     pub build_time: String,
     /// `release` or `debug`.
     pub profile: String,
@@ -63,15 +63,15 @@ pub struct BuildInfo {
 pub struct MountInfo {
     /// `Rafs` or `PassthroughFs`.
     pub backend_type: String,
-    /// Where it is in the daemon's tree.
+    /// Its path in the daemon's tree.
     pub mountpoint: String,
-    /// When it was mounted, `2026-07-20 10:00:00.0 +00:00:00`.
+    /// The mount time, as `2026-07-20 10:00:00.0 +00:00:00`.
     pub mounted_time: String,
     /// Its configuration as a version 2 document without secrets.
     pub config: serde_json::Value,
 }
 
-/// The answer to `GET /api/v1/daemon`.
+/// The response to `GET /api/v1/daemon`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DaemonInfo {
     /// The build.
@@ -108,13 +108,13 @@ pub struct MountRequest {
     pub source: String,
     /// The whole configuration document, as text.
     pub config: String,
-    /// Paths that are fetched first.
+    /// Paths to prefetch.
     #[serde(default)]
     pub prefetch_files: Option<Vec<String>>,
 }
 
 impl MountRequest {
-    /// Asks for a RAFS image.
+    /// Creates a request for a RAFS image.
     pub fn rafs(source: impl Into<String>, config: impl Into<String>) -> Self {
         Self { fs_type: "rafs".to_owned(), source: source.into(), config: config.into(), prefetch_files: None }
     }
@@ -127,12 +127,12 @@ pub struct DaemonChange {
     pub log_level: String,
 }
 
-/// The body of every error answer.
+/// The body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
     /// `UNDEFINED`.
     pub code: String,
-    /// What went wrong.
+    /// The error message.
     pub message: String,
 }
 
@@ -151,7 +151,7 @@ pub struct FsMetrics {
     pub measure_latency: bool,
     /// The mountpoint.
     pub id: String,
-    /// Files open now.
+    /// Open files.
     pub nr_opens: u64,
     /// Bytes read.
     pub data_read: u64,
@@ -203,11 +203,11 @@ pub struct AccessPattern {
 pub struct BackendMetrics {
     /// Kind of the backend.
     pub backend_type: String,
-    /// Requests, every attempt.
+    /// Requests, including retries.
     pub read_count: u64,
     /// Requests that failed.
     pub read_errors: u64,
-    /// Bytes asked for, those of failed attempts included.
+    /// Bytes requested, including failed attempts.
     pub read_amount_total: u64,
     /// Milliseconds spent.
     pub read_cumulative_latency_millis_total: u64,
@@ -219,7 +219,7 @@ pub struct BackendMetrics {
     pub read_latency_sizes_dist: [[u64; 8]; 8],
 }
 
-/// Counters of the cache of chunks.
+/// Counters of the chunk cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheMetrics {
@@ -229,7 +229,7 @@ pub struct CacheMetrics {
     pub store_path: String,
     /// Reads that needed some chunks from the backend.
     pub partial_hits: u64,
-    /// Reads that needed none.
+    /// Reads served from the cache alone.
     pub whole_hits: u64,
     /// Reads.
     pub total: u64,
@@ -237,29 +237,29 @@ pub struct CacheMetrics {
     pub entries_count: u64,
     /// Bytes prefetched.
     pub prefetch_data_amount: u64,
-    /// Requests of the prefetch.
+    /// Prefetch requests.
     pub prefetch_requests_count: u64,
-    /// Workers of the prefetch.
+    /// Prefetch workers.
     pub prefetch_workers: u64,
     /// Chunks that were fetched one by one.
     pub prefetch_unmerged_chunks: u64,
-    /// Milliseconds from first to last.
+    /// Milliseconds from the first prefetch request to the last.
     pub prefetch_cumulative_time_millis: u64,
-    /// When the prefetch began, seconds since the epoch.
+    /// Start of prefetch, in seconds since the epoch.
     pub prefetch_begin_time_secs: u64,
     /// Milliseconds of that second.
     pub prefetch_begin_time_millis: u64,
-    /// When it ended, seconds since the epoch.
+    /// End of prefetch, in seconds since the epoch.
     pub prefetch_end_time_secs: u64,
     /// Milliseconds of that second.
     pub prefetch_end_time_millis: u64,
     /// Bytes that wait to be written.
     pub buffered_backend_size: u64,
-    /// Whether every chunk is there.
+    /// Whether every chunk is cached.
     pub data_all_ready: bool,
 }
 
-/// A request of the kernel that is being served.
+/// A FUSE request in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inflight {
@@ -267,23 +267,23 @@ pub struct Inflight {
     pub inode: u64,
     /// FUSE operation code.
     pub opcode: u32,
-    /// Number of the request.
+    /// The request's id.
     pub unique: u64,
-    /// When it came, seconds since the epoch.
+    /// Arrival time, in seconds since the epoch.
     pub timestamp_secs: u64,
 }
 
-/// The last errors of backends.
+/// Recent backend errors.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Events {
-    /// How many are kept.
+    /// Maximum length of `errors`.
     pub max_errors: usize,
-    /// How many there were.
+    /// Errors since the daemon started.
     pub total_errors: usize,
-    /// How many bytes are kept.
+    /// Maximum bytes in `errors`.
     pub max_size: usize,
-    /// How many bytes there are.
+    /// Bytes in `errors`.
     pub total_size: usize,
     /// The errors, oldest first.
     pub errors: Vec<String>,

@@ -1,7 +1,6 @@
-//! The way from a document into a [`Config`]: every value is checked, and errors name keys as the document does.
+//! Validates a document and converts it to a [`Config`]. Errors use the document's key names.
 //!
-//! Whatever a document holds beyond what its [shape](super::shapes) gives back when it is written out again was not
-//! understood: that is how unknown keys are found, without a second list of names that could disagree with the first.
+//! Unknown keys are those that are lost in a round trip through the [schema](super::schema), so no second list of names is needed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,10 +14,10 @@ use super::registry;
 use super::shapes::{FileCache, V1, V2};
 use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs};
 
-/// Largest batch of requests, in bytes.
+/// In bytes.
 const MAX_BATCH: u64 = 0x1000_0000;
 
-/// What the two versions call the same things, for errors.
+/// The key names of a dialect, for errors.
 struct Names {
     backend: &'static str,
     cache: &'static str,
@@ -26,7 +25,7 @@ struct Names {
     mode: &'static str,
     batch: &'static str,
     prefetch: &'static str,
-    /// The keys of threads and batch size in the table of the prefetch.
+    /// The keys for threads and batch size in the prefetch table.
     prefetched: [&'static str; 2],
     deadline: &'static str,
 }
@@ -58,7 +57,6 @@ impl Names {
     }
 }
 
-/// Turns a document into a configuration.
 pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let Value::Object(map) = document else {
         return Err(ConfigError::Unrecognised);
@@ -83,7 +81,7 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     }
 }
 
-/// Checks every value; errors name keys as `dialect` does.
+/// Validates every value; errors use the key names of `dialect`.
 fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
     if given.version != 2 {
         return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
@@ -107,7 +105,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
     if given.overlay.is_some_and(|overlay| !overlay.is_null()) {
         ignored.push("overlay".to_owned());
     }
-    // Upstream starts its prefetch workers only if both tables are enabled; `rafs.prefetch` says what to do.
+    // Upstream prefetches only if both tables are enabled, with the settings of `rafs.prefetch`.
     let enabled = cache.prefetch.as_ref().is_none_or(|table| table.enable);
     let prefetch = match rafs.prefetch {
         _ if !enabled => Prefetch::REFUSED,
@@ -153,7 +151,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
     Ok(Parsed { config, ignored })
 }
 
-/// Reads a value as `T`; the error names the path of the key below `at`.
+/// Deserializes a value; an error names the key's path below `at`.
 fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
     let typed: T = serde_path_to_error::deserialize(value).map_err(|error| {
         let inner = error.path().to_string();
@@ -169,7 +167,7 @@ fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, 
     Ok(typed)
 }
 
-/// Refuses a list where a table is wanted: serde takes it for the table's values without their keys.
+/// Rejects a list in place of a table: serde would take it for the table's values in order.
 fn no_lists(at: &str, given: &Value, kept: &Value) -> Result<(), ConfigError> {
     match (given, kept) {
         (Value::Array(_), Value::Object(_)) => {
@@ -196,7 +194,6 @@ fn join(parent: &str, child: &str) -> String {
     }
 }
 
-/// Returns what the typed form gives back.
 fn kept<T: Serialize>(typed: &T) -> Value {
     serde_json::to_value(typed).unwrap_or_default()
 }
@@ -222,7 +219,7 @@ fn unknown(at: &str, given: &Value, kept: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// Reads the backend's own table.
+/// Parses the backend's table.
 fn backend(
     kind: &str,
     kind_key: &str,
@@ -234,7 +231,7 @@ fn backend(
     if !table.is_object() {
         return Err(ConfigError::key(at, "is not a table of backend keys"));
     }
-    // Reading the tagged enum at once would lose the path of a wrong key.
+    // Deserializing the tagged enum would lose the path of a wrong key.
     let backend = match kind {
         "localfs" => Backend::LocalFs(typed(table, at)?),
         "registry" => Backend::Registry(typed(table, at)?),
@@ -256,7 +253,7 @@ fn cache_kind(kind: &str, key: &str) -> Result<CacheKind, ConfigError> {
     }
 }
 
-/// Returns where the cache is; an empty path where a template leaves that to the snapshotter.
+/// Returns the cache directory, or an empty path if a template leaves it to the snapshotter.
 fn work_dir(kind: CacheKind, cache: Option<FileCache>, at: &str) -> Result<PathBuf, ConfigError> {
     let Some(cache) = cache else {
         return Ok(PathBuf::from(if kind == CacheKind::Files { "" } else { "." }));

@@ -1,16 +1,16 @@
-//! Keys that only Shoal has, beside [`Config`](super::Config): programs construct that one field by field, so it cannot grow.
+//! Keys that only Shoal has. [`Config`](super::Config) cannot take new fields, because other crates construct it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ConfigError;
 
-/// Shoal's own settings for one mounted image.
+/// Shoal-specific settings of one mounted image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Extensions {
-    /// Whether starts are learned and prepared. Without it only `fs_prefetch.enable` fetches anything in advance.
+    /// Whether startup profiles are recorded and prefetched. Without it only `fs_prefetch.enable` prefetches.
     pub startup_prefetch: bool,
     /// Whether inode numbers fit 32 bits, for programs without large-file support. Containers then run without `xino`.
     pub small_inode_numbers: bool,
@@ -23,7 +23,7 @@ impl Default for Extensions {
 }
 
 impl Extensions {
-    /// Reads them from a document that [`parse`](super::parse) accepts.
+    /// Extracts the settings from a document that [`parse`](super::parse) accepts.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         super::to_value(text).map(|document| Self::of(&document))
     }

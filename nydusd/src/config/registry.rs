@@ -1,13 +1,13 @@
-//! Values in a registry's table that could be read and cannot be meant.
+//! Validates the values of a registry's table.
 //!
-//! What is blank is checked when an image is mounted: a template has no host and no repository yet.
+//! Empty values are checked at mount time: a template has no host and no repository yet.
 
 use nydus_registry::config::Registry;
 use nydus_registry::text::without_userinfo;
 
 use super::ConfigError;
 
-/// Checks the values of the table at `at`.
+/// `at` is the table's path, for errors.
 pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     let wrong = |key: &str, value: &str, wanted: &str| {
         Err(ConfigError::key(format!("{at}.{key}"), format!("`{value}` is not {wanted}")))
@@ -35,7 +35,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
 
 fn is_host(text: &str) -> bool {
     let (name, port) = match text.rsplit_once(':') {
-        // A colon inside brackets belongs to an address.
+        // A colon inside brackets belongs to an IPv6 address.
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
         _ => (text, None),
     };

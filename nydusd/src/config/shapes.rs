@@ -1,11 +1,8 @@
-//! The two shapes of a configuration document.
-//!
-//! Each is a plain serde structure. Version 1 is read as what version 2 would have said.
+//! The serde schemas of both document versions. Version 1 is converted to version 2.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Version 1.
 #[derive(Serialize, Deserialize)]
 pub(super) struct V1 {
     pub(super) device: V1Device,
@@ -79,14 +76,13 @@ pub(super) struct V1Prefetch {
     pub(super) merging_size: u64,
     #[serde(default)]
     pub(super) bandwidth_rate: u32,
-    // True here and false in version 2: so it is in the program we replace.
+    // As upstream: true in version 1, false in version 2.
     #[serde(default = "yes")]
     pub(super) prefetch_all: bool,
     #[serde(default)]
     pub(super) stream_prefetch: bool,
 }
 
-/// Version 2.
 #[derive(Serialize, Deserialize)]
 pub(super) struct V2 {
     pub(super) version: u32,
@@ -207,7 +203,7 @@ fn yes() -> bool {
 impl From<V1> for V2 {
     fn from(v1: V1) -> Self {
         let V1Device { id, backend, external_backends, cache } = v1.device;
-        // A section that does not say `enable` neither asks for prefetch nor refuses it.
+        // A section without `enable` counts as unset.
         let prefetch = v1.fs_prefetch.filter(|given| given.enable.is_some()).map(|given| V2Prefetch {
             enable: given.enable == Some(true),
             threads: given.threads_count,

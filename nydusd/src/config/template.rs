@@ -1,7 +1,6 @@
-//! A configuration document with blanks, as a snapshotter holds it: read once, filled in per image.
+//! A configuration document that a snapshotter reads once and fills in per image.
 //!
-//! The document stays a document. Only the keys that a `set_` method names are touched; everything else,
-//! including keys that this version knows nothing about, comes out as it went in.
+//! The `set_` methods change only the keys that they name. All other keys, including unknown ones, are preserved.
 
 use std::path::Path;
 
@@ -10,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Config, ConfigError, Dialect, Parsed, document, read, to_value};
 
-/// A document of either dialect that is being filled in. Cheap enough to clone per image.
+/// A document of either dialect. Cheap enough to clone per image.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template {
     dialect: Dialect,
@@ -18,7 +17,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// Takes a document, JSON or TOML; fails if a mount would fail for another reason than a blank.
+    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let document = to_value(text)?;
         let dialect = document::resolve(&document)?.config.dialect;
@@ -30,12 +29,12 @@ impl Template {
         Self::parse(&read(path)?)
     }
 
-    /// Returns the configuration that the document now stands for, and the keys that mean nothing to us.
+    /// Returns the current configuration and its unknown keys.
     pub fn resolve(&self) -> Result<Parsed, ConfigError> {
         document::resolve(&self.document)
     }
 
-    /// Returns the configuration that the document now stands for, provided that it has no blanks left.
+    /// Returns the current configuration, or an error if it is not ready to mount.
     pub fn config(&self) -> Result<Config, ConfigError> {
         let config = self.resolve()?.config;
         config.ready_to_mount()?;
@@ -47,7 +46,7 @@ impl Template {
         &self.document
     }
 
-    /// Returns the document as JSON text: what goes into a file or into the body of a mount request.
+    /// Returns the document as JSON, for a file or a mount request.
     pub fn to_json(&self) -> String {
         self.document.to_string()
     }
@@ -66,12 +65,12 @@ impl Template {
         backend["type"].as_str().unwrap_or_default()
     }
 
-    /// Returns a key of the backend's own table.
+    /// Returns a value from the backend's table.
     pub fn backend(&self, key: &str) -> Option<&Value> {
         self.backend_table()?.get(key)
     }
 
-    /// Returns the backend's own table.
+    /// Returns the backend's table.
     pub fn backend_table(&self) -> Option<&Value> {
         match self.dialect {
             Dialect::V1 => self.document.get("device")?.get("backend")?.get("config"),
@@ -79,7 +78,7 @@ impl Template {
         }
     }
 
-    /// Sets a key of the backend's own table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
+    /// Sets a key of the backend's table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
     pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
@@ -89,7 +88,7 @@ impl Template {
         table.insert(key.to_owned(), value.into());
     }
 
-    /// Removes a key of the backend's own table.
+    /// Removes a key from the backend's table.
     pub fn remove_backend(&mut self, key: &str) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
@@ -133,9 +132,8 @@ impl Template {
         }
     }
 
-    /// Sets a header that every mirror is sent; a template that names one registry for all images would
-    /// send them all there, so the one who knows the image sets `X-Dragonfly-Registry`. With `only_present`, a mirror
-    /// that does not have the header yet is left alone.
+    /// Sets a header on every mirror, or with `only_present` on those that already have it. The snapshotter sets `X-Dragonfly-Registry` per
+    /// image: a fixed value would send all images to one registry.
     pub fn set_mirror_header(&mut self, name: &str, value: &str, only_present: bool) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
@@ -156,13 +154,12 @@ impl Template {
         }
     }
 
-    /// Returns Shoal's own settings.
+    /// Returns the Shoal-specific settings.
     pub fn extensions(&self) -> super::Extensions {
         super::Extensions::of(&self.document)
     }
 
-    /// Writes `prefetch_all: false` where prefetch is configured and nothing is said about it, as the
-    /// snapshotter that we replace does.
+    /// Sets `prefetch_all` if `fs_prefetch` exists without it. Upstream's snapshotter sets it to false.
     pub fn default_prefetch_all(&mut self, all: bool) {
         if self.dialect == Dialect::V1
             && let Some(Value::Object(prefetch)) = self.document.get_mut("fs_prefetch")
@@ -172,7 +169,7 @@ impl Template {
     }
 }
 
-/// Returns the table at `path`, made on the way where it is missing or not a table.
+/// Returns the table at `path`, creating or replacing entries that are not tables.
 fn descend<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());

@@ -165,7 +165,7 @@ fn the_echo_is_a_version_2_document_without_secrets() {
     let text = echo.to_string();
     assert!(!text.contains("dXNlcjpwYXNz") && !text.contains("s3cret"), "{text}");
     let again = parse(&text).unwrap();
-    // What was left unsaid is said there.
+    // The echo shows unset prefetch as disabled.
     assert_eq!(parsed.config.rafs.prefetch, Prefetch::OFF);
     assert_eq!(again.config.rafs, Rafs { prefetch: Prefetch::REFUSED, ..parsed.config.rafs });
     assert_eq!(again.config.cache, parsed.config.cache);
@@ -200,7 +200,7 @@ fn the_samples_are_understood_to_the_last_key() {
     }
 }
 
-/// Any JSON, with the names that mean something more often than others.
+/// Arbitrary JSON, biased towards known keys.
 fn documents() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -243,7 +243,7 @@ fn documents() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Puts `value` in the place of one of a document's values.
+/// Replaces a document's value number `place`, in depth-first order.
 fn replace(document: &mut Value, mut place: usize, value: Value) -> bool {
     fn walk(at: &mut Value, place: &mut usize, value: &Value) -> bool {
         if *place == 0 {
@@ -271,7 +271,7 @@ proptest! {
         let _ = parse(&document.to_string());
     }
 
-    /// One value of a good document becomes another: it is understood to the end, or the error names a key.
+    /// Replaces one value of a valid document. The result survives a round trip, or the error names a key.
     #[test]
     fn a_wrong_value_anywhere_is_an_error_that_names_a_key_or_a_document_that_survives_its_echo(
         place in 1usize..40, value in documents(),
@@ -285,7 +285,7 @@ proptest! {
             Ok(parsed) => {
                 let again = parse(&parsed.config.echo().to_string());
                 prop_assert!(again.is_ok() || parsed.config.ready_to_mount().is_err(), "{again:?}");
-                // A successor gets all of it.
+                // The document for a successor loses nothing.
                 if parsed.config.ready_to_mount().is_ok() {
                     let again = parse(&parsed.config.document().to_string()).unwrap().config;
                     prop_assert_eq!(Config { dialect: parsed.config.dialect, ..again }, parsed.config);

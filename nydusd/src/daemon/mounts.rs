@@ -1,4 +1,4 @@
-//! Mounting, remounting and unmounting images: one change at a time for each mountpoint.
+//! Mount, remount and unmount, serialized per mountpoint.
 
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
@@ -15,7 +15,7 @@ use crate::instance::{Instance, InstanceError, Spec};
 use crate::reader::Store;
 
 impl Daemon {
-    /// Mounts what an API request describes. Blocks.
+    /// Mounts the image of an API request. Blocks.
     pub fn mount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
         let _changing = self.changing(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_some() {
@@ -30,7 +30,7 @@ impl Daemon {
         self.mount_with(spec, Extensions::default())
     }
 
-    /// As [`Daemon::mount`], with Shoal's own settings.
+    /// As [`Daemon::mount`], with Shoal-specific settings.
     pub fn mount_with(&self, spec: Spec, extensions: Extensions) -> Result<(), DaemonError> {
         let instance = self.open(spec, extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
@@ -41,7 +41,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Puts another description in the place of a mounted image. Blocks.
+    /// Replaces a mounted image. Blocks.
     pub fn remount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
         let _changing = self.changing(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_none() {
@@ -57,7 +57,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Unmounts an image. Blocks while the kernel forgets its names.
+    /// Unmounts an image. Blocks while the kernel invalidates its names.
     pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
         let _changing = self.changing(mountpoint)?;
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
@@ -83,7 +83,7 @@ impl Daemon {
         Ok(instance)
     }
 
-    /// Returns where an image gets credentials and other sources. The answers are saved for a successor.
+    /// Returns an image's source of credentials and alternatives. Its responses are saved for a successor.
     fn renewal(&self, source: &BackendSource, mountpoint: &str) -> CredentialSource {
         let inherited = lock(&self.0.answers).get(mountpoint).cloned().unwrap_or_default();
         let (daemon, image) = (Arc::downgrade(&self.0), mountpoint.to_owned());
@@ -98,7 +98,7 @@ impl Daemon {
         source.of_mount_with(mountpoint, inherited, Box::new(keep))
     }
 
-    /// Returns the store of a cache directory, opened once however many images use it.
+    /// Returns the store of a cache directory, shared by all images that use it.
     pub(super) fn store(&self, config: &Config) -> Result<Store, DaemonError> {
         let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
         if config.cache.kind == CacheKind::None {
@@ -106,7 +106,7 @@ impl Daemon {
         }
         let open = if verify { Store::open } else { Store::unverified };
         let mut stores = self.stores();
-        // One directory may have several names; one that does not exist yet has only this one.
+        // The key is the canonical path. A directory that does not exist yet has no store.
         if let Some(store) = dir.canonicalize().ok().and_then(|dir| stores.get(&dir)) {
             if store.verifies() != verify {
                 return Err(DaemonError::Verification { dir: dir.clone(), verified: !verify });
@@ -114,18 +114,18 @@ impl Daemon {
             return Ok(store.clone());
         }
         let store = open(dir, self.0.runtime.clone()).map_err(InstanceError::from)?;
-        // A directory whose disk is in trouble has no store to share: the next mount tries again.
+        // If the directory is not accessible, the store is not shared, and the next mount tries again.
         if let Ok(dir) = dir.canonicalize() {
             stores.insert(dir, store.clone());
         }
         Ok(store)
     }
 
-    /// Takes a mountpoint for one change at a time.
+    /// Locks a mountpoint for one operation.
     fn changing(&self, mountpoint: &str) -> Result<Changing<'_>, DaemonError> {
         let key = components(mountpoint)?.join(std::ffi::OsStr::new("/")).to_string_lossy().into_owned();
         let changing = lock(&self.0.changing);
-        // A repeated call waits for the first one, and finds its result.
+        // A retried call waits for the first one, and then sees its result.
         let free = self.0.changed.wait_timeout_while(changing, TURN, |changing| changing.contains(&key));
         let (mut changing, waited) = free.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
@@ -136,7 +136,7 @@ impl Daemon {
     }
 }
 
-/// The right to change what is mounted at one place.
+/// Unlocks a mountpoint when dropped.
 struct Changing<'a> {
     daemon: &'a Daemon,
     key: String,
@@ -149,7 +149,7 @@ impl Drop for Changing<'_> {
     }
 }
 
-/// Reads what an API request describes.
+/// Parses a mount request.
 fn spec(mountpoint: &str, request: &MountRequest) -> Result<(Spec, Extensions), DaemonError> {
     match request.fs_type.as_str() {
         "rafs" => {}

@@ -1,7 +1,7 @@
-//! Opening the images of a dead daemon again.
+//! Reopens the previous daemon's images after a takeover.
 //!
-//! A running nydusd needs neither its CA files nor its cache directory, so a successor serves without them, too. What it could not
-//! open, or only in part, is tried again for as long as it is mounted.
+//! A running nydusd keeps working when its CA files or its cache directory are removed, so a successor must work without them too. An image
+//! that is opened only in part, or not at all, is retried for as long as it is mounted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -20,22 +20,22 @@ use crate::fuse::namespace::saved::Image;
 use crate::instance::{Instance, InstanceError};
 use crate::reader::Store;
 
-/// First and longest pause between attempts.
+/// The first and the longest delay between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// How the path of a copy in memory begins.
+/// The path prefix of in-memory copies.
 const COPIES: &str = "/proc/self/fd/";
 
-/// The contents of the CA files that images were opened with, by path.
+/// The contents of the images' CA files, by path.
 #[derive(Debug, Default)]
 pub(super) struct Certificates {
     pub(super) contents: BTreeMap<String, String>,
-    /// In memory, for files that are gone.
+    /// In-memory copies of files that were removed.
     copies: HashMap<String, File>,
 }
 
 impl Certificates {
-    /// Keeps the files of an image that was opened.
+    /// Saves the CA files of an opened image.
     pub(super) fn remember(&mut self, config: &Config) {
         for path in ca_files(config).iter().filter(|path| !path.starts_with(COPIES)) {
             match input::read(path.as_ref(), input::MAX_LIST) {
@@ -45,7 +45,7 @@ impl Certificates {
         }
     }
 
-    /// Returns a path that has what the file had when it was last used.
+    /// Returns the path of an in-memory copy of a saved file.
     fn copy(&mut self, path: &str) -> io::Result<String> {
         if !self.copies.contains_key(path) {
             let pem = self.contents.get(path).ok_or(io::ErrorKind::NotFound)?;
@@ -64,11 +64,11 @@ fn ca_files(config: &Config) -> &[String] {
     }
 }
 
-/// An inherited image, and what serves it.
+/// An inherited image and its current instance.
 pub(super) struct Reopened {
     image: Image,
     pub(super) instance: Option<Arc<Instance>>,
-    /// It lacks neither its cache nor a CA.
+    /// The instance has its cache and all CA files.
     complete: bool,
 }
 
@@ -79,7 +79,7 @@ impl Reopened {
 }
 
 impl Daemon {
-    /// Opens what was mounted, some images at a time.
+    /// Opens the inherited images in parallel.
     pub(super) fn reopen(&self, images: &[Image]) -> Vec<Reopened> {
         let (opened, left) = (Mutex::new(Vec::new()), Mutex::new(images.iter()));
         let open = || {
@@ -104,7 +104,7 @@ impl Daemon {
         opened.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens those in the background that are not complete.
+    /// Retries the incomplete images in the background.
     pub(super) fn keep_reopening(&self, mut images: Vec<Reopened>) -> io::Result<()> {
         images.retain(|image| !image.complete);
         if images.is_empty() {
@@ -125,13 +125,13 @@ impl Daemon {
         std::thread::Builder::new().name("reopen".to_owned()).spawn(retry).map(drop)
     }
 
-    /// Returns whether the image has to be tried again.
+    /// Returns whether the image needs another attempt.
     fn retry(&self, old: &mut Reopened) -> anyhow::Result<bool> {
         if !self.0.namespace.table().is_served_by(old.mount(), old.instance.as_ref()) {
             return Ok(false);
         }
         if old.instance.is_some() {
-            // What is missing shows here, before the bootstrap is read.
+            // Fails early, without reading the bootstrap, if something is still missing.
             let (spec, _) = old.image.recipe()?.spec()?;
             self.store(&spec.config)?;
             for path in ca_files(&spec.config) {
@@ -152,7 +152,7 @@ impl Daemon {
         Ok(!complete)
     }
 
-    /// Opens an image, if need be without its cache directory or its CA files; returns also whether nothing is missing.
+    /// Opens an image, without its cache directory or CA files if necessary. Also returns whether it is complete.
     fn open_as_far_as_possible(&self, image: &Image) -> anyhow::Result<(Arc<Instance>, bool)> {
         let (spec, extensions) = image.recipe()?.spec()?;
         let mountpoint = &spec.mountpoint;

@@ -1,4 +1,4 @@
-//! What one daemon leaves to the next.
+//! The daemon's side of failover: saving state for a successor, and taking over from a predecessor.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,26 +12,23 @@ use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
 use crate::sys::mount;
 
-/// How long a request may take beyond the deadline of its read.
+/// Milliseconds that a request may exceed its deadline.
 const GRACE: u64 = 5_000;
 
 /// What a daemon does on SIGTERM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Termination {
-    /// It unmounts and ends.
+    /// Unmount and exit.
     Stop,
-    /// Containers use its images: it exits as if it were killed, and its holder starts a successor.
+    /// Containers use the images: exit without unmounting, so that the holder starts a successor.
     Pause,
-    /// Containers use its images, and its holder cannot be restarted.
+    /// Containers use the images, and the holder cannot be restarted.
     Ignore,
 }
 
 impl Daemon {
-    /// Starts a process that keeps what a successor needs. Without it readers get errors when this daemon dies.
-    ///
-    /// # Errors
-    /// When there is nothing to keep, or the process cannot be started.
+    /// Starts the holder, without which readers get errors when this daemon dies. Fails if there is no session.
     pub fn provide_for_death(&self, apisock: Option<&Path>) -> io::Result<()> {
         let session = self.state().session.clone();
         let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
@@ -39,15 +36,12 @@ impl Daemon {
             session.inheritance().ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
         self.record_in(requests);
         let link = Link::start(device, requests, apisock.map(holder_socket), self.0.settings.supervisor.is_none())?;
-        // Set once, here or by a successor.
+        // Set once, here or in `resume`.
         self.0.link.get_or_init(|| link);
         Ok(())
     }
 
-    /// Takes over from a daemon that died: INIT to RUNNING.
-    ///
-    /// # Errors
-    /// When what it left cannot be read. Images that cannot be opened are no reason: they are tried again.
+    /// Takes over from a dead daemon: INIT to RUNNING. Fails if its state cannot be read. Images that cannot be opened are retried.
     pub(crate) fn succeed(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
@@ -67,7 +61,7 @@ impl Daemon {
             requests.extend();
         }
         let (images, left) = (mounts.len(), unanswered.len());
-        // The command line need not say what is mounted.
+        // The saved mode overrides the command line, which need not match the mounts.
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         let device = inherited.device.try_clone().map_err(failed)?;
@@ -90,23 +84,23 @@ impl Daemon {
         if let Err(error) = self.keep_reopening(reopened) {
             tracing::error!(%error, "cannot retry the images that were not reopened");
         }
-        // The kernel may have been told of some of them.
+        // Some of these may be invalidated already.
         let mut changed = self.0.namespace.unrevoked();
-        // The kernel keeps the mode of the root, which an earlier release showed as 0755. A supervisor needs it kept: it looks at
-        // the mount of a dead nydusd.
+        // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay cached, because the
+        // supervisor stats the mount of a dead nydusd.
         changed.extend(starts.then(Changed::root));
         self.revoke(&changed);
         Ok(())
     }
 
-    /// Tells the process that handed everything over that this one serves, its API included.
+    /// Reports to the holder that this daemon serves, its API included.
     pub fn confirm_succession(&self) {
         if let Some(link) = self.0.link.get() {
             link.serving();
         }
     }
 
-    /// Decides what a signal to end means. Blocks.
+    /// Decides how to handle SIGTERM or SIGINT. Blocks.
     pub fn on_termination(&self) -> Termination {
         let Some(link) = self.0.link.get().filter(|_| self.0.settings.supervisor.is_none()) else {
             return Termination::Stop;
@@ -122,14 +116,14 @@ impl Daemon {
         }
     }
 
-    /// Says that there is nothing to take over any more.
+    /// Makes the holder exit without starting a successor.
     pub fn close_link(&self) {
         if let Some(link) = self.0.link.get() {
             link.close();
         }
     }
 
-    /// Says so in the way that fits the end of this daemon.
+    /// Reports a shutdown to the holder.
     pub(super) fn end_link(&self, ending: Ending) {
         match self.0.link.get() {
             // The supervisor starts the next daemon.
@@ -139,14 +133,14 @@ impl Daemon {
         }
     }
 
-    /// Tells a supervisor where a successor finds the holder.
+    /// Sends the holder's socket path to the supervisor.
     pub(super) fn inform(&self, supervisor: &Path) -> Result<(), DaemonError> {
         let link = self.0.link.get().ok_or(DaemonError::Unsupported)?;
         let holder = link.path().ok_or(DaemonError::Unsupported)?;
         supervisor::send(supervisor, holder, link.layout()).map_err(|error| self.failed(error))
     }
 
-    /// Learns from a supervisor where the holder is: INIT to READY.
+    /// Receives the holder's socket path from the supervisor: INIT to READY.
     pub(super) fn prepare_to_succeed(&self, supervisor: &Path) -> Result<(), DaemonError> {
         let holder = supervisor::receive(supervisor).map_err(|error| self.failed(error))?;
         *lock(&self.0.awaited) = Some(holder);
@@ -154,7 +148,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Takes over once the last daemon is gone: READY to RUNNING.
+    /// Takes over once the previous daemon has exited: READY to RUNNING.
     pub(super) fn apply(&self) -> Result<(), DaemonError> {
         let Some(holder) = lock(&self.0.awaited).take() else { return Err(DaemonError::Unexpected("Start")) };
         let inherited = HolderClient::at(holder.clone()).apply().map_err(|error| self.failed(error))?;
@@ -167,7 +161,7 @@ impl Daemon {
         DaemonError::Kernel { mountpoint: self.0.settings.session.mountpoint.clone(), source }
     }
 
-    /// Waits until something is served, or this daemon is to end.
+    /// Waits for the session to start. Returns `None` if shutdown is requested first.
     pub(super) async fn served_or_ending(&self) -> Option<Arc<Session>> {
         loop {
             if let Some(session) = self.state().session.clone() {
@@ -181,13 +175,13 @@ impl Daemon {
         }
     }
 
-    /// Gives an image that was opened again the values that were changed while it was mounted.
+    /// Applies the runtime settings to a reopened image.
     pub(super) fn apply_changed_values(&self, instance: &Instance) {
         let values = lock(&self.0.dynamic).get(instance.mountpoint()).cloned();
         values.iter().flatten().for_each(|(key, value)| instance.change(key, value));
     }
 
-    /// Has what is mounted written down for a successor, before the kernel sees it.
+    /// Saves each change of the mounts for a successor, before the kernel can see it.
     fn record_in(&self, requests: &Arc<Requests>) {
         let (daemon, requests) = (Arc::downgrade(&self.0), requests.clone());
         let mode = self.state().session.as_ref().map_or(self.0.settings.session.mode, |session| session.mode());

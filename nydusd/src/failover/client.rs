@@ -1,6 +1,4 @@
-//! Requests to a holder, from the snapshotter and `nydusctl`.
-//!
-//! One JSON value each way over a unix socket beside that of the API.
+//! Requests to a holder, from the snapshotter and `nydusctl`: one JSON value each way over a unix socket.
 
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,29 +13,26 @@ use super::message::{Inheritance, pair, send};
 use super::{broken, holder_socket, runs};
 use crate::api::address::Address;
 
-/// How long a question may take. A holder answers at once, unless it waits for a new program to say what it can take over: 5 s at most.
+/// A holder responds at once, unless it probes a new program, which takes at most 5 s.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a holder may be missing before an upgrade gives up: nydusd replaces one that died or is outdated.
+/// How long an upgrade tolerates a missing holder: nydusd replaces one that died or is outdated.
 const RESTART: Duration = Duration::from_secs(2);
 
 /// A request to the holder.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Question {
-    /// Which process serves.
     Status,
-    /// To give the mount up.
+    /// Start no successor.
     Close,
-    /// To serve next. The socket for the handover comes with it.
+    /// Queue the sender as the next server. Carries the socket for the handover.
     Apply {
-        /// The process.
         pid: i32,
     },
-    /// To have another program serve.
+    /// Upgrade to another program.
     Replace {
-        /// Its path.
         program: PathBuf,
     },
 }
@@ -46,11 +41,11 @@ pub(super) enum Question {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HolderStatus {
-    /// The process that serves, or is about to.
+    /// The process that serves, or is starting.
     pub pid: Option<i32>,
     /// Whether it serves.
     pub serving: bool,
-    /// Why the last thing that was asked for was not done.
+    /// The error of this request.
     pub error: Option<String>,
     /// Why the last successor was started. Holders outlive upgrades, and older ones do not send this.
     #[serde(default)]
@@ -75,36 +70,27 @@ impl HolderStatus {
     }
 }
 
-/// The holder of one nydusd. Its calls block for a moment.
+/// A blocking client of one nydusd's holder. All calls fail if there is no holder.
 #[derive(Debug, Clone)]
 pub struct HolderClient(PathBuf);
 
 impl HolderClient {
-    /// Names the nydusd by its API socket.
+    /// Creates a client for the nydusd with this API socket.
     pub fn of(apisock: &Path) -> Self {
         Self(holder_socket(apisock))
     }
 
-    /// Asks which process serves.
-    ///
-    /// # Errors
-    /// When there is no holder.
+    /// Returns which process serves.
     pub fn status(&self) -> io::Result<HolderStatus> {
         self.ask(&Question::Status)
     }
 
-    /// Makes the holder give the mount up: when its nydusd ends, no other one is started.
-    ///
-    /// # Errors
-    /// When there is no holder.
+    /// Makes the holder exit with its nydusd instead of starting a successor.
     pub fn close(&self) -> io::Result<HolderStatus> {
         self.ask(&Question::Close)
     }
 
-    /// Has another program take over from the one that serves.
-    ///
-    /// # Errors
-    /// When there is no holder, or the program cannot take over. Then the one that serves is left alone.
+    /// Starts an upgrade to `program`. If that cannot take over, the call fails and the running nydusd is not affected.
     pub fn replace(&self, program: &Path) -> io::Result<HolderStatus> {
         let status = self.ask(&Question::Replace { program: program.to_owned() })?;
         match status.error {
@@ -113,12 +99,9 @@ impl HolderClient {
         }
     }
 
-    /// As [`Self::replace`], but blocks until the new program serves.
-    ///
-    /// # Errors
-    /// Also when the new program failed and the previous one serves again.
+    /// As [`Self::replace`], but blocks until the new program serves. Also fails if the upgrade was rolled back.
     pub fn upgrade(&self, program: &Path) -> io::Result<()> {
-        // A holder of layout 1 rolls back at once if it is asked while a successor starts. It is asked again then.
+        // A holder of layout 1 rolls back at once if the request arrives while a successor starts, so try twice.
         for _ in 0..2 {
             let asked = self.replace(program)?;
             if self.serves_next(asked.pid, program)? {
@@ -132,14 +115,14 @@ impl HolderClient {
         Err(io::Error::other(format!("{program} failed during takeover and was rolled back: see nydusd's log")))
     }
 
-    /// Waits until another process serves than `previous`; returns whether it runs `program`.
+    /// Waits until a process other than `previous` serves; returns whether it runs `program`.
     fn serves_next(&self, previous: Option<i32>, program: &Path) -> io::Result<bool> {
         let mut answered = Instant::now();
         loop {
             let serves = self.status().and_then(|status| match status.pid {
                 // The holder responds before it handles the exit of the previous process.
                 Some(pid) if status.serving && status.pid != previous => match runs(pid, program) {
-                    // A caller in another PID namespace has only the holder's word.
+                    // A caller in another PID namespace cannot see the process, and relies on the holder's status.
                     Err(error) if error.kind() == io::ErrorKind::NotFound && answered.elapsed() > RESTART / 2 => {
                         Ok(Some(status.takeover != Takeover::Rollback))
                     }
@@ -159,12 +142,12 @@ impl HolderClient {
         }
     }
 
-    /// Names a holder by its own socket.
+    /// Creates a client from the holder's socket path.
     pub(crate) fn at(socket: PathBuf) -> Self {
         Self(socket)
     }
 
-    /// Waits until the process that serves has ended, and takes over. Blocks for as long as that takes.
+    /// Blocks until the current nydusd has exited, and receives its state.
     pub(crate) fn apply(&self) -> io::Result<Inheritance> {
         let (ours, theirs) = pair()?;
         let pid = std::process::id().cast_signed();

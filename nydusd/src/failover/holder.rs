@@ -1,4 +1,4 @@
-//! The holder: a process that does nothing but wait for the death of nydusd.
+//! The holder: keeps the FUSE connection open, watches nydusd and starts its successors.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -30,25 +30,24 @@ use crate::sys::shared;
 /// How long readers wait for a successor before they get errors.
 const GIVE_UP: Duration = Duration::from_secs(60);
 
-/// A request that is overdue by so many milliseconds shows that nydusd hangs.
+/// nydusd counts as hung if a request is overdue by more milliseconds.
 const OVERDUE: u64 = 10_000;
 
-/// How often that is looked for.
+/// Between checks for a hung nydusd.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// So many looks in a row without a sign of life show that nydusd is stopped: waiting requests may not have been read.
+/// nydusd counts as stopped after this many checks without a heartbeat. Its pending requests may still be unread.
 const LOOKS: u32 = 5;
 
-/// Pauses between attempts to start a successor that does not live long.
+/// The first and the longest delay before a short-lived successor is restarted.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// How long a question may take to arrive.
 const QUESTION: Duration = Duration::from_millis(500);
 
-/// Runs a holder to its end.
+/// Runs the holder process.
 pub fn run() -> ExitCode {
     super::be_named(c"nydus-holder");
-    // Its lines go where those go that nydusd writes before it has its log.
+    // The holder logs to stderr.
     if let Err(error) = crate::log::init("info", None, 0) {
         tracing::debug!(%error, "cannot open the holder's log");
     }
@@ -63,15 +62,15 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// The process that serves.
+/// A nydusd process.
 #[derive(Debug)]
 struct Server {
     pid: Pid,
     process: OwnedFd,
     socket: OwnedFd,
-    /// The other end of the socket is closed.
+    /// The other end of `socket` is closed.
     silent: bool,
-    /// It ends, and does not die.
+    /// It announced its exit.
     leaves: bool,
     /// It was killed for an upgrade.
     replaced: bool,
@@ -93,34 +92,33 @@ struct Holder {
     observer: Observer,
     arguments: Vec<OsString>,
     program: Program,
-    /// What serves instead if a new program does not.
+    /// The program to roll back to during an upgrade.
     fallback: Option<Program>,
     takeover: Takeover,
     path: Option<PathBuf>,
     listener: Option<UnixListener>,
     server: Option<Server>,
-    /// Whether successors are started here.
+    /// Whether the holder starts successors, instead of a supervisor.
     starts: bool,
     /// Successors started by a supervisor, in order of arrival.
     applicants: VecDeque<Server>,
-    /// The last sign of life, and how many looks found no other one.
+    /// The last heartbeat, and the number of checks since it changed.
     pulse: (u64, u32),
     by_fault: bool,
     failing_since: Option<Instant>,
-    /// No successor is wanted.
+    /// Exit with nydusd instead of starting a successor.
     closing: bool,
     next: Instant,
     pause: Duration,
 }
 
-/// Whether to go on.
 enum Next {
     Hold,
     End,
 }
 
 impl Holder {
-    /// Takes what nydusd gives.
+    /// Receives the connection from nydusd.
     fn begin() -> io::Result<Self> {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
@@ -153,7 +151,7 @@ impl Holder {
         };
         let outdated = replaces.map(Pid::from_raw);
         if let Some(outdated) = outdated {
-            // Two holders would start two successors. One that is stopped while nydusd lives has started none.
+            // Two holders would start two successors. If the old one is stopped while nydusd is alive, it has started none.
             kill(outdated, Signal::SIGSTOP)?;
             if poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0) {
                 kill(outdated, Signal::SIGCONT)?;
@@ -162,7 +160,7 @@ impl Holder {
         }
         holder.listen();
         outdated.map(|outdated| kill(outdated, Signal::SIGKILL)).transpose()?;
-        // If nydusd is dead by now, that is what this process is for.
+        // If nydusd has died meanwhile, the main loop handles that.
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
             tracing::debug!(%error, "nydusd has already exited");
         }
@@ -176,13 +174,13 @@ impl Holder {
             let [process, socket, signal, listener] = self.wait(signals)?;
             if signal {
                 signals.read_signal()?;
-                // The same signal may be on its way to nydusd, which decides whether containers need both.
+                // nydusd may get the same signal, and decides whether containers still need both processes.
                 if self.server.is_none() && !self.starts {
                     break;
                 }
                 tracing::info!("signal ignored: nydus-holder ends with its nydusd");
             }
-            // What it said last counts, so this comes before its death.
+            // Read nydusd's last message before handling its exit.
             if socket && let Next::End = self.hear()? {
                 break;
             }
@@ -221,7 +219,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Listens for questions, in the place of an earlier holder. Failover works without.
+    /// Binds the control socket, replacing that of an earlier holder. Failover works without it.
     fn listen(&mut self) {
         let Some(path) = &self.path else { return };
         match listen(path) {
@@ -230,7 +228,7 @@ impl Holder {
         }
     }
 
-    /// Waits until something happens: a death, a word of nydusd, a signal, a question.
+    /// Polls nydusd's pidfd, its socket, the signalfd and the listener; returns their readiness in this order.
     fn wait(&self, signals: &SignalFd) -> io::Result<[bool; 4]> {
         let timeout = match &self.server {
             Some(_) => LOOK_EVERY,
@@ -258,7 +256,6 @@ impl Holder {
         Ok(ready)
     }
 
-    /// Takes what nydusd says.
     fn hear(&mut self) -> io::Result<Next> {
         let Some(server) = &mut self.server else { return Ok(Next::Hold) };
         match receive(&server.socket)?.0 {
@@ -276,10 +273,9 @@ impl Holder {
         Ok(Next::Hold)
     }
 
-    /// The process that served is dead.
     fn bury(&mut self) {
         let Some(server) = self.server.take() else { return };
-        // Only those that this process started can be asked how they died.
+        // The exit status is available only for the holder's own children.
         let died = waitpid(server.pid, Some(WaitPidFlag::WNOHANG));
         let faults = [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGABRT, Signal::SIGILL, Signal::SIGFPE];
         self.by_fault = matches!(died, Ok(WaitStatus::Signaled(_, signal, _)) if faults.contains(&signal));
@@ -330,7 +326,7 @@ impl Holder {
         }
     }
 
-    /// Starts a successor, and hands it the connection.
+    /// Starts or admits a successor, and passes it the connection.
     fn succeed(&mut self) {
         if !self.starts {
             return self.admit();
@@ -381,7 +377,7 @@ impl Holder {
         Ok(Server::new(pid, shared::process(pid)?, ours))
     }
 
-    /// Kills a nydusd that does not answer its readers.
+    /// Kills a nydusd that hangs, is stopped, or takes too long to start.
     fn look_for_hangs(&mut self) {
         let Some(server) = &self.server else { return };
         let overdue = if server.serving { self.observer.overdue() } else { 0 };
@@ -402,11 +398,10 @@ impl Holder {
         }
     }
 
-    /// Answers a question.
     fn answer(&mut self) {
         let Some(listener) = &self.listener else { return };
         let asked = listener.accept().and_then(|(stream, _)| {
-            // Like the listener, which never waits, some systems make it.
+            // On some systems the stream inherits the listener's non-blocking mode.
             stream.set_nonblocking(false)?;
             stream.set_read_timeout(Some(QUESTION))?;
             stream.set_write_timeout(Some(QUESTION))?;
@@ -449,12 +444,12 @@ impl Holder {
         Ok(())
     }
 
-    /// Has another program serve, provided that it can take over.
+    /// Starts an upgrade, provided that `program` can take over.
     fn replace(&mut self, program: &Path) -> io::Result<()> {
-        // nydusd is not monitored while the program is asked.
+        // nydusd is not monitored while the program is probed.
         let new = Program::open(program, self.observer.layout())?;
         let previous = std::mem::replace(&mut self.program, new);
-        // The last program that served stays the one to return to.
+        // The fallback stays the last program that served.
         self.fallback.get_or_insert(previous);
         (self.takeover, self.failing_since, self.next, self.pause) =
             (Takeover::Upgrade, None, Instant::now(), PAUSES.0);

@@ -1,4 +1,4 @@
-//! nydusd's side: it has a holder as long as it serves.
+//! nydusd's connection to its holder, and the thread that restarts the holder.
 
 use std::fs::File;
 use std::io;
@@ -19,38 +19,37 @@ use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, broken};
 use crate::fuse::requests::Requests;
 use crate::sys::shared;
 
-/// How long to wait before another holder is started, where that did not work.
+/// The delay after a failed attempt to start a holder.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Milliseconds after which the holder is shown again that this process is not stopped.
+/// Milliseconds between heartbeats.
 const PULSE: u16 = 1000;
 
-/// How long an outdated holder is kept after a takeover: the client that asked for the upgrade still polls it.
+/// How long an outdated holder is kept after a takeover: the client that requested the upgrade still polls it.
 const HANDOVER: Duration = Duration::from_millis(200);
 
 /// How long [`Link::wait_for_holder`] waits.
 const RESTART: Duration = Duration::from_secs(5);
 
-/// The tie to a holder.
 #[derive(Debug)]
 pub(crate) struct Link {
     socket: Mutex<Arc<OwnedFd>>,
     path: Option<PathBuf>,
     layout: u64,
     ending: AtomicBool,
-    /// The holder may be of layout 1: it knows only the first slots, and ends on SIGTERM. It is replaced.
+    /// The holder may be of layout 1, which knows only the base slots and exits on SIGTERM. It will be replaced.
     outdated: AtomicBool,
     serving_since: OnceLock<Instant>,
 }
 
-/// What a holder is given.
+/// The state that is passed to each new holder.
 #[derive(Debug)]
 struct Held {
     device: File,
     requests: Arc<Requests>,
-    /// Where the holder answers.
+    /// The holder's control socket.
     socket: Option<PathBuf>,
-    /// Whether it starts successors.
+    /// Whether the holder starts successors.
     starts: bool,
 }
 
@@ -67,7 +66,7 @@ impl Link {
         Self::watch(held, socket, false)
     }
 
-    /// Goes on with the holder that handed over the connection.
+    /// Continues with the holder that handed over the connection.
     pub(crate) fn resume(
         inherited: Inheritance,
         requests: &Arc<Requests>,
@@ -95,7 +94,7 @@ impl Link {
         Ok(link)
     }
 
-    /// Says that this process serves.
+    /// Reports that this process serves.
     pub(crate) fn serving(&self) {
         self.tell(&ToHolder::Serving);
         self.serving_since.get_or_init(Instant::now);
@@ -106,7 +105,7 @@ impl Link {
         self.layout
     }
 
-    /// Waits until there is a holder that outlives SIGTERM; false if none can be started.
+    /// Waits for a holder that survives SIGTERM; returns false if none can be started.
     pub(crate) fn wait_for_holder(&self) -> bool {
         let begun = Instant::now();
         while self.outdated.load(Ordering::Acquire) || self.has_news(0) {
@@ -118,23 +117,23 @@ impl Link {
         true
     }
 
-    /// Waits so many milliseconds for a message of the holder, or its death.
+    /// Waits for a message from the holder, or for its exit.
     fn has_news(&self, milliseconds: u16) -> bool {
         poll(&mut [PollFd::new(self.socket().as_fd(), PollFlags::POLLIN)], PollTimeout::from(milliseconds)) != Ok(0)
     }
 
-    /// Returns where the holder answers.
+    /// Returns the holder's control socket.
     pub(crate) fn path(&self) -> Option<&Path> {
         self.path.as_deref()
     }
 
-    /// Says that this process ends, and another one will apply.
+    /// Reports that this process exits, and that a supervisor starts the successor.
     pub(crate) fn leave(&self) {
         self.ending.store(true, Ordering::Release);
         self.tell(&ToHolder::Leaving);
     }
 
-    /// Says that there is nothing to hold any more.
+    /// Makes the holder exit.
     pub(crate) fn close(&self) {
         self.ending.store(true, Ordering::Release);
         self.tell(&ToHolder::Closing);
@@ -150,7 +149,7 @@ impl Link {
         self.socket.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Starts another holder whenever there is none, or an outdated one.
+    /// Sends heartbeats, and replaces a dead or outdated holder.
     fn look_after(&self, held: &Held) {
         loop {
             held.requests.beat();
@@ -163,7 +162,7 @@ impl Link {
                 }
                 None
             } else if outdated && self.serving_since.get().is_some_and(|since| since.elapsed() >= HANDOVER) {
-                // The holder made the pair of sockets.
+                // The holder created the socket pair, so it is the peer.
                 match getsockopt(&*self.socket(), sockopt::PeerCredentials) {
                     Ok(holder) if holder.pid() > 1 => Some(holder.pid()),
                     found => {
@@ -182,7 +181,7 @@ impl Link {
                 Ok(socket) => {
                     *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(socket);
                     self.outdated.store(false, Ordering::Release);
-                    // A supervisor may bring a successor of layout 1 at any time.
+                    // A supervisor may start a successor of layout 1 at any time.
                     if held.starts {
                         held.requests.extend();
                     }
@@ -205,15 +204,15 @@ impl Held {
         Ok(Self { device: device.try_clone()?, requests: requests.clone(), socket, starts })
     }
 
-    /// Starts a holder, and returns once it holds.
+    /// Starts a holder and waits for its acknowledgement.
     fn start(&self, replaces: Option<i32>) -> io::Result<OwnedFd> {
         let (ours, theirs) = pair()?;
         let program = File::open("/proc/self/exe")?;
-        // A group of its own: what a terminal sends is not for it.
+        // A separate process group keeps terminal signals away.
         let holder = Command::new("/proc/self/exe")
-            // At shutdown systemd neither signals nor waits for a process whose name begins so. The holder ends with nydusd.
+            // At shutdown systemd neither signals nor waits for a process whose name starts with `@`. The holder exits with nydusd.
             .arg0(format!("@{NAME}"))
-            // So that one sees whose holder it is.
+            // Shows in `ps` which daemon the holder belongs to.
             .args(&self.socket)
             .env(VARIABLE, HOLDER)
             .stdin(Stdio::from(theirs))
@@ -240,7 +239,7 @@ impl Held {
     }
 }
 
-/// Waits for the end of a holder, which would stay a zombie.
+/// Reaps the holder in a background thread.
 fn reap(mut holder: std::process::Child) {
     let waiting = move || {
         if let Err(error) = holder.wait() {

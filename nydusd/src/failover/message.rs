@@ -1,4 +1,4 @@
-//! What nydusd and its holder tell each other: JSON in packets, with descriptors.
+//! Messages between nydusd and its holder: JSON packets with descriptors.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -13,54 +13,52 @@ use serde::{Deserialize, Serialize};
 use super::broken;
 use crate::sys::shared;
 
-/// Longest packet, and thereby the longest command line that a successor can be given.
+/// In bytes. This limits the command line of a successor.
 const LONGEST: usize = 128 << 10;
 
-/// Descriptors that come with one packet at most.
+/// Per packet.
 const DESCRIPTORS: usize = 4;
 
-/// What nydusd tells its holder.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToHolder {
-    /// The first packet. With it come the connection, the memory, the process of nydusd and its program.
+    /// The first packet. Carries the FUSE device, the request memory, nydusd's pidfd and its executable.
     Hold {
-        /// How a successor is called.
+        /// The command line of a successor.
         arguments: Vec<Vec<u8>>,
-        /// Where questions are answered.
+        /// The path of the control socket.
         socket: Option<Vec<u8>>,
-        /// The process of nydusd.
+        /// nydusd's process.
         pid: i32,
-        /// Whether the holder starts successors by itself. Else somebody else does, and they apply.
+        /// Whether the holder starts successors. Otherwise a supervisor does, and they register with the holder.
         starts: bool,
-        /// The process of a holder that this one takes the place of.
+        /// The process of an outdated holder to replace.
         replaces: Option<i32>,
     },
     /// A successor serves.
     Serving,
-    /// nydusd ends, and another one will apply.
+    /// nydusd exits, and a supervisor starts the successor.
     Leaving,
-    /// The mount is gone, or nobody shall serve it any more.
+    /// The mount is gone or no longer needed.
     Closing,
 }
 
-/// What a holder tells its nydusd.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FromHolder {
-    /// It holds what it was given.
+    /// Acknowledges `Hold`.
     Held,
-    /// To a successor, with the connection and the memory.
+    /// To a successor. Carries the FUSE device and the request memory.
     Take {
-        /// The last one died by a fault of its own.
+        /// The previous nydusd crashed, as opposed to being killed.
         by_fault: bool,
-        /// Requests may stand beyond the slots of layout 1: each program that the holder may start next will find them.
+        /// Slots beyond those of layout 1 may be used: every program that the holder may start next supports them.
         #[serde(default)]
         extended: bool,
     },
-    /// A holder of layout 1 got SIGTERM, and ends.
+    /// A holder of layout 1 exits on SIGTERM.
     Leaving,
 }
 
-/// What a successor gets.
+/// The state that a successor receives.
 #[derive(Debug)]
 pub(crate) struct Inheritance {
     pub(crate) device: File,
@@ -71,15 +69,12 @@ pub(crate) struct Inheritance {
 }
 
 impl Inheritance {
-    /// Takes it from the holder that started this process.
-    ///
-    /// # Errors
-    /// When this process was not started by a holder.
+    /// Receives the state on stdin, from the holder that started this process.
     pub(crate) fn receive() -> io::Result<Self> {
         Self::wait(shared::standard_input()?)
     }
 
-    /// Waits until a holder hands it over.
+    /// Blocks until the holder sends the state.
     pub(super) fn wait(socket: OwnedFd) -> io::Result<Self> {
         let (message, descriptors) = receive(&socket)?;
         let mut descriptors = descriptors.into_iter().map(File::from);
@@ -92,7 +87,6 @@ impl Inheritance {
     }
 }
 
-/// Returns two ends.
 pub(super) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
 }
@@ -109,7 +103,7 @@ pub(super) fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&d
     Ok(())
 }
 
-/// Waits for a packet; none if the other end is gone.
+/// Waits for a packet. The message is `None` if the other end is closed.
 pub(super) fn receive<T: DeserializeOwned>(socket: &OwnedFd) -> io::Result<(Option<T>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; LONGEST];
     let mut parts = [IoSliceMut::new(&mut bytes)];

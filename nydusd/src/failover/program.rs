@@ -1,4 +1,4 @@
-//! The programs that a holder starts: what each can take over, and whether a process runs it.
+//! The executables that a holder starts: which layouts they support, and whether a process runs one.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
@@ -12,19 +12,18 @@ use nydus_registry::input;
 use super::{LAYOUT_FLAG, VARIABLE};
 use crate::fuse::requests::LAYOUT;
 
-/// How long a program may take to say what it can take over.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// A nydusd that is open, so that it can be started when its file is gone.
+/// An open nydusd executable, which can be started even after its file is removed.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) file: File,
-    /// Whether it looks at all slots, or only at those of layout 1.
+    /// Whether it reads all slots, or only those of layout 1.
     pub(super) extended: bool,
 }
 
 impl Program {
-    /// Opens a program, provided that it can take over a connection of `layout`. Blocks while it is asked.
+    /// Opens a program if it can take over a connection of `layout`. Blocks while it runs the program.
     pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
         let tried = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], ANSWER)
@@ -41,10 +40,8 @@ impl Program {
     }
 }
 
-/// Returns whether a process runs the program at `path`, or a copy of it. A version says too little: two builds of one commit share it.
-///
-/// # Errors
-/// When the process has ended, or one of the programs cannot be read.
+/// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of one commit have the
+/// same version. Fails if the process has exited.
 pub fn runs(pid: i32, path: &Path) -> io::Result<bool> {
     let (running, installed) = (File::open(format!("/proc/{pid}/exe"))?, File::open(path)?);
     let (one, other) = (running.metadata()?, installed.metadata()?);

@@ -1,8 +1,8 @@
-//! The supervisor protocol of the snapshotter that we replace.
+//! The supervisor protocol of upstream's snapshotter.
 //!
-//! That snapshotter keeps some bytes and one descriptor for each nydusd, and gives both to the next one, which it starts itself: on
-//! `takeover` while the last one may still serve, and on `start` afterwards. So the bytes only say where the holder answers, and the
-//! descriptor is one that does no harm: the connection itself goes from the holder to one nydusd at a time.
+//! That snapshotter stores some bytes and one descriptor for each nydusd, and passes both to the successor that it starts. It calls
+//! `takeover` while the old nydusd may still serve, and `start` afterwards. So the bytes hold only the holder's socket path, and the
+//! descriptor is a dummy: the holder passes the real connection to one nydusd at a time.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read};
@@ -19,20 +19,18 @@ use super::{broken, layout, layouts};
 use crate::api::address::Address;
 use crate::sys::shared;
 
-/// How long a supervisor may take.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Bytes of a state at most: what supervisors have room for.
+/// In bytes: the size of a supervisor's buffer.
 const LONGEST: u64 = 32 << 10;
 
-/// What a supervisor keeps.
 #[derive(Debug, Serialize, Deserialize)]
 struct State {
     layout: String,
     holder: Vec<u8>,
 }
 
-/// Gives a supervisor what the next nydusd needs.
+/// Stores the holder's socket path in the supervisor.
 pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<()> {
     let stream = connect(supervisor)?;
     let state = State { layout: format!("{layout:#x}"), holder: holder.as_os_str().as_bytes().to_vec() };
@@ -44,7 +42,7 @@ pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<
     Ok(())
 }
 
-/// Gets from a supervisor where the holder answers.
+/// Loads the holder's socket path from the supervisor.
 pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     let stream = connect(supervisor)?;
     let mut bytes = vec![0; usize::try_from(LONGEST).unwrap_or(usize::MAX)];
@@ -54,7 +52,7 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
         let message = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(descriptors) = control {
-                // Not needed, and closed.
+                // Close the dummy descriptor.
                 drop(shared::received(&descriptors));
             }
         }

@@ -1,4 +1,4 @@
-//! From errors to the numbers that the kernel understands. Nothing else in this crate names an errno.
+//! Maps errors to the error numbers of FUSE replies. No other module chooses one.
 
 use std::io;
 
@@ -7,10 +7,10 @@ use nydus_rafs::FormatError;
 
 use crate::fetch::ReadError;
 
-/// Why a request of the kernel cannot be served.
+/// A failed FUSE request.
 #[derive(Debug, thiserror::Error)]
 pub enum FsError {
-    /// The bytes of the file could not be had.
+    /// The file's data cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The bootstrap is damaged.
@@ -21,16 +21,16 @@ pub enum FsError {
     Gap {
         /// The inode.
         ino: u64,
-        /// The first byte that is missing.
+        /// The first missing byte.
         from: u64,
     },
-    /// The caller was interrupted (or killed) while it waited.
+    /// The caller was interrupted or killed while it waited.
     #[error("interrupted")]
     Interrupted,
     /// No such name.
     #[error("no such name")]
     NoEntry,
-    /// What is asked for is not a directory.
+    /// The inode is not a directory.
     #[error("not a directory")]
     NotDirectory,
     /// The image that the inode belongs to was unmounted.
@@ -42,10 +42,10 @@ pub enum FsError {
     /// The caller's buffer is too small.
     #[error("the buffer is too small")]
     Range,
-    /// Nothing can be changed here.
+    /// The filesystem is read-only.
     #[error("read-only")]
     ReadOnly,
-    /// The request is not supported, and the kernel need not ask again.
+    /// The operation is not supported, and the kernel need not send it again.
     #[error("not supported")]
     NotSupported,
     /// The reply could not be filled.
@@ -54,18 +54,18 @@ pub enum FsError {
 }
 
 impl FsError {
-    /// The image was mounted by a nydusd that died, and the one that took over cannot open it.
+    /// The error for an image that could not be reopened after failover.
     pub(crate) fn lost() -> Self {
         Self::Reply(io::Error::other("the image could not be reopened after failover"))
     }
 
-    /// Returns whether whoever found it has said so in the log already, better than can be done here.
+    /// Returns whether the error was already logged at its origin, with more detail.
     pub(crate) fn is_logged(&self) -> bool {
         let Self::Read(error) = self else { return false };
         matches!(error, ReadError::Corrupt { .. } | ReadError::Unavailable { .. } | ReadError::TableSource { .. })
     }
 
-    /// Returns the number.
+    /// Returns the error number.
     pub fn errno(&self) -> Errno {
         match self {
             Self::Read(_) | Self::Format(_) | Self::Gap { .. } | Self::Reply(_) => Errno::EIO,
@@ -87,7 +87,7 @@ impl From<FsError> for io::Error {
     }
 }
 
-/// Returns the error for an extended attribute: as on a local disk, one of an unknown namespace is not absent but unsupported.
+/// Reports a missing extended attribute of an unknown namespace as unsupported, as local filesystems do.
 pub(crate) fn of_attribute(name: &[u8], error: io::Error) -> io::Error {
     let known = || {
         ["user.", "trusted.", "security.", "system.posix_acl_"].iter().any(|space| name.starts_with(space.as_bytes()))
@@ -95,17 +95,16 @@ pub(crate) fn of_attribute(name: &[u8], error: io::Error) -> io::Error {
     if error.raw_os_error() == Some(Errno::ENODATA as i32) && !known() { Errno::EOPNOTSUPP.into() } else { error }
 }
 
-/// The answer to a request that could not be served to its end.
+/// For a request that failed.
 pub(crate) const FAILED: Errno = Errno::EIO;
 
-/// The answer to a request whose reader is dying.
+/// For a request whose reader is dying.
 pub(crate) const INTERRUPTED: Errno = Errno::EINTR;
 
-/// The answer to whoever wants to write.
+/// For writes.
 pub(crate) const READ_ONLY: Errno = Errno::EROFS;
 
-/// The answer to an interruption of a request that this thread has not seen yet: ask again.
+/// For an interrupt whose request has not been seen yet: the kernel sends it again.
 pub(crate) const AGAIN: Errno = Errno::EAGAIN;
 
-/// The answer to an `ioctl` that images do not have.
 pub(crate) const UNKNOWN_IOCTL: Errno = Errno::ENOTTY;

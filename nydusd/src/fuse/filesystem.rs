@@ -1,8 +1,7 @@
-//! Answers the kernel's requests from the images of the [`Namespace`].
+//! Serves FUSE requests from the images of the [`Namespace`].
 //!
-//! Images never change, so whatever is said about them may be cached for ever, absent names included. Pseudo
-//! directories change with each mount: nothing is cached about them but that an image is mounted there, and that is
-//! revoked at unmount.
+//! Images are immutable, so the kernel may cache all replies about them indefinitely, including negative lookups. Pseudo directories change
+//! with each mount: only the entries of mounted images are cached, and they are invalidated at unmount.
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -34,19 +33,18 @@ mod stat;
 
 use stat::{pseudo_stat, stat_of};
 
-/// For ever, as long as the kernel understands it (the value of the program we replace).
+/// Upstream's timeout for replies that never expire.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
 
-/// How a session treats its mounts.
+/// Whether a session serves one image or many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// One image, mounted before the kernel saw anything, for the life of the session.
+    /// One image, mounted before the session starts and for its whole life.
     Single,
-    /// Images come and go.
+    /// Images are mounted and unmounted at runtime.
     Shared,
 }
 
-/// What the serving threads answer with.
 #[derive(Debug, Clone)]
 pub(super) struct Filesystem {
     pub(super) namespace: Namespace,
@@ -56,7 +54,7 @@ pub(super) struct Filesystem {
 }
 
 impl Filesystem {
-    /// Runs `answer` on the image that `node` belongs to, and counts the call; a pseudo directory is answered by `pseudo`.
+    /// Runs `on_image` and counts the call if `node` belongs to an image, or `on_pseudo` if it is a pseudo directory.
     fn image<T>(
         &self,
         op: Op,
@@ -90,7 +88,7 @@ impl Filesystem {
         })
     }
 
-    /// Describes what a node of the pseudo tree leads to.
+    /// Returns the entry of any node.
     fn pseudo_entry(&self, table: &Table, node: NodeId) -> Result<Entry, FsError> {
         match table.node(node) {
             Some(Node::Image(mount, instance, ino)) => self.entry(instance, mount, ino),
@@ -106,7 +104,7 @@ impl Filesystem {
         }
     }
 
-    /// Describes the node of a file handle. The kernel compares the generation.
+    /// Returns the entry for a file handle. The kernel compares the generation.
     fn resolve_handle(&self, node: NodeId) -> Result<Entry, FsError> {
         let table = self.namespace.table();
         if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
@@ -118,7 +116,7 @@ impl FileSystem for Filesystem {
     type Handle = u64;
 
     fn init(&self, _capable: FsOptions) -> io::Result<FsOptions> {
-        // Not ASYNC_DIO: a direct reader then waits where no signal reaches it, until its deadline.
+        // Without ASYNC_DIO, which would make a direct read uninterruptible until its deadline.
         let wanted = FsOptions::ASYNC_READ
             | FsOptions::PARALLEL_DIROPS
             | FsOptions::BIG_WRITES
@@ -134,14 +132,14 @@ impl FileSystem for Filesystem {
             | FsOptions::HAS_RESEND
             // overlayfs finds the inode number of a copied-up file by a handle of its origin.
             | FsOptions::EXPORT_SUPPORT
-            // Who may read a file is for its access control list to say, too.
+            // Permission checks must honor ACLs.
             | FsOptions::POSIX_ACL;
         Ok(wanted)
     }
 
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
-        // Both come only for file handles. The second is for a directory without a name, which is never made.
+        // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never created.
         if name == "." || name == ".." {
             return Ok(if name == "." { self.resolve_handle(NodeId(parent)) } else { Err(FsError::Unmounted) }?);
         }
@@ -150,7 +148,7 @@ impl FileSystem for Filesystem {
             parent,
             |instance, mount, dir| match instance.bootstrap().lookup(dir, name)? {
                 Some(ino) => self.entry(instance, mount, ino),
-                // Node 0: the name is absent, and stays so.
+                // Node 0 is a negative entry.
                 None => Ok(Entry { entry_timeout: FOREVER, ..Entry::default() }),
             },
             |table, number| match table.node(NodeId(number)) {
@@ -175,12 +173,12 @@ impl FileSystem for Filesystem {
             node,
             |instance, mount, ino| {
                 let attr = instance.bootstrap().attr(ino)?;
-                // An image at `/` shows itself under node 1, where it may be replaced.
+                // An image at `/` appears as node 1, and may be replaced.
                 let timeout = if node == ROOT.0 && self.mode == Mode::Shared { Duration::ZERO } else { FOREVER };
                 Ok((stat_of(instance, NodeId::new(mount, ino), &attr), timeout))
             },
             |_, number| {
-                // Whoever looks after a dead daemon looks at its mount, and must not wait for the next one, which it would start.
+                // A supervisor stats the mount of a dead daemon before it starts the successor, so the root must stay cached.
                 let timeout = if number == ROOT.0 { FOREVER } else { Duration::ZERO };
                 Ok((pseudo_stat(number), timeout))
             },
@@ -203,7 +201,7 @@ impl FileSystem for Filesystem {
         _flags: u32,
         _fuse_flags: u32,
     ) -> io::Result<(Option<u64>, OpenOptions, Option<u32>)> {
-        // There is nothing to do for an open file, and the kernel never asks again.
+        // Open files have no state. After ENOSYS the kernel sends no more opens.
         Err(FsError::NotSupported.into())
     }
 
@@ -254,7 +252,7 @@ impl FileSystem for Filesystem {
                     None => value,
                 };
                 match (size, u32::try_from(value.len()).map_err(|_| FsError::Range)?) {
-                    // The exact size: what a caller allocates and asks for again.
+                    // A query for the size.
                     (0, len) => Ok(GetxattrReply::Count(len)),
                     (room, len) if room < len => Err(FsError::Range),
                     _ => Ok(GetxattrReply::Value(value)),
@@ -313,7 +311,7 @@ impl FileSystem for Filesystem {
     ) -> io::Result<()> {
         let table = self.namespace.table();
         self.list(Op::Readdirplus, node, offset, |entry, id| {
-            // `.` and `..` have no attributes of their own here: the kernel knows them already.
+            // The kernel already has the attributes of `.` and `..`.
             let described = match entry.name {
                 b"." | b".." => Entry::default(),
                 _ => self.pseudo_entry(&table, id)?,
@@ -322,7 +320,7 @@ impl FileSystem for Filesystem {
         })
     }
 
-    /// `lsattr` and `cp` ask for a file's flags, of which images have none.
+    /// `lsattr` and `cp` query a file's flags; images have none.
     fn ioctl(
         &self,
         _ctx: &Context,
@@ -333,7 +331,7 @@ impl FileSystem for Filesystem {
         _data: IoctlData<'_>,
         size: u32,
     ) -> io::Result<IoctlData<'_>> {
-        /// `struct fsxattr`, the larger of the two answers.
+        /// `struct fsxattr`, the larger of the two replies.
         static NO_FLAGS: [u8; 28] = [0; 28];
         // Type and number of FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR. The other bits differ between architectures.
         match (command as u16).to_be_bytes() {
@@ -367,7 +365,7 @@ impl FileSystem for Filesystem {
         Ok(())
     }
 
-    // The kernel keeps writers away from a read-only mount; these answers are for whoever remounts it.
+    // The kernel rejects writes on a read-only mount; these handlers cover a remount as read-write.
 
     fn setattr(
         &self,
@@ -464,8 +462,8 @@ impl FileSystem for Filesystem {
 }
 
 impl Filesystem {
-    /// Fails if the image has no extended attributes to show. Where it is the only one the kernel is told not to
-    /// ask again, which saves overlayfs a question per file; among others it just has none.
+    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
+    /// file. A shared mount returns `shared` instead.
     fn xattrs_on(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
         match (instance.xattrs(), self.mode) {
             (true, _) => Ok(()),

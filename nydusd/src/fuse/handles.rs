@@ -1,8 +1,8 @@
-//! File handles, by which overlayfs finds the origin of a copied-up file, and thereby its inode number.
+//! File handles, with which overlayfs finds the origin of a copied-up file and its inode number.
 //!
-//! For a handle of an inode that it has forgotten, the kernel looks up `.` and makes a directory entry without a name. From Linux 6.16
-//! on it takes such an entry for outdated at each later use, and overlayfs then answers `ESTALE` for the copy. An inode that has an entry
-//! with a name gets no other. So the file is opened by its path before the kernel gets its answer.
+//! For a handle of an evicted inode, the kernel looks up `.` and creates a disconnected dentry. Since Linux 6.16 that dentry fails every
+//! later revalidation, and overlayfs returns `ESTALE` for the copy. An inode that has a connected dentry gets no other, so the file is
+//! opened by its path before the lookup is answered.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -12,10 +12,9 @@ use super::NodeId;
 use super::namespace::Table;
 use crate::sys::own_mount::Opener;
 
-/// How long that may take. The lookups need other threads of this process, which may all be waiting here.
+/// The lookups of an open need other FUSE threads, which may all be waiting here.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// The handles of one connection.
 #[derive(Debug)]
 pub(super) struct Handles {
     mountpoint: PathBuf,
@@ -27,8 +26,8 @@ impl Handles {
         Self { mountpoint, opener: Mutex::default() }
     }
 
-    /// Has the kernel know a node by its name for the next moment; returns whether it does. The handle may be of an earlier mount with
-    /// the same number, and then names any place of the bootstrap.
+    /// Gives a node a connected dentry for a short time; returns whether that worked. The handle may come from an earlier mount with the
+    /// same index, and then points anywhere in the bootstrap.
     pub(super) fn connect(&self, table: &Table, node: NodeId) -> bool {
         let Some(path) = table.path(node).map(|path| self.mountpoint.join(path)) else { return false };
         let deadline = Instant::now() + DEADLINE;

@@ -1,7 +1,7 @@
-//! What tells a program that two names are one file: inode numbers and file handles.
+//! File identity: inode numbers and the generation in file handles.
 //!
-//! Node ids ([`super::inodes`]) are for the kernel alone. Programs see `st_ino`, which overlayfs with `xino=on` passes on with the layer
-//! in its top three bits.
+//! Only the kernel sees node ids ([`super::inodes`]). Programs see `st_ino`, which overlayfs with `xino=on` passes on with the layer in its
+//! top three bits.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -21,15 +21,15 @@ const INO_BITS: u32 = 34;
 /// may the disk with local layers. This directory at the head of the list makes the image's file system the first.
 pub const EMPTY_DIRECTORY: &str = ".empty";
 
-/// Returns whether the image with this root directory has numbers that are fit for `xino=on`.
+/// Returns whether an image's inode numbers suit `xino=on`, given the number of its root.
 pub fn fits_xino(root: u64) -> bool {
     root.trailing_zeros() >= SPACING_BITS
 }
 
-/// How the inode numbers of a mount are made.
+/// The inode numbering scheme of a mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Numbers {
-    /// The node ids. A mount that was inherited with these keeps them.
+    /// The node ids. Only for inherited mounts that already use them.
     #[default]
     NodeIds,
     /// Unique among all images of the daemon, and still distinct as doubles.
@@ -38,16 +38,16 @@ pub(crate) enum Numbers {
     Small,
 }
 
-/// The identity of the files of one mount.
+/// The inode numbering and the handle generation of one mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     numbers: Numbers,
-    /// Part of each file handle. overlayfs stores handles on disk, and after a reboot the same node id may be of another image.
+    /// Part of each file handle. overlayfs stores handles on disk, and after a reboot the same node id may belong to another image.
     pub(crate) generation: u32,
 }
 
 impl Identity {
-    /// Makes the identity of a new mount. Without `handles` the generation is 0, which is all that layout 1 knows.
+    /// Creates the identity of a new mount. Without `handles` the generation is 0, as layout 1 requires.
     pub(crate) fn new(small: bool, handles: bool) -> Self {
         let generation = if handles { (RandomState::new().hash_one(0) as u32).max(1) } else { 0 };
         Self { numbers: if small { Numbers::Small } else { Numbers::Spaced }, generation }
@@ -60,7 +60,7 @@ impl Identity {
             Numbers::Spaced => {
                 (u64::from(node.mount().0) << INO_BITS | node.ino().0 & ((1 << INO_BITS) - 1)) << SPACING_BITS
             }
-            // Odd: never 0, which readdir takes for a deleted entry, and never fit for `xino`.
+            // Odd: never 0, which readdir treats as a deleted entry, and never accepted by `fits_xino`.
             Numbers::Small => node.ino().0 << 1 | 1,
         }
     }

@@ -1,23 +1,22 @@
 //! Node ids: one number space for all images of a daemon.
 //!
-//! The upper 16 bits say which mount, the lower 48 which inode of its image. Mount 0 is the tree of pseudo
-//! directories in which images are mounted; its root is node 1, as FUSE demands. An image mounted at `/` takes the place of
-//! that root: node 1 then stands for the image's root.
+//! The upper 16 bits are the mount index, the lower 48 the inode in its image. Mount 0 is the tree of pseudo directories on which images
+//! are mounted. Its root is node 1, as FUSE requires. If an image is mounted at `/`, node 1 is that image's root.
 
 use nydus_rafs::Ino;
 
 const INO_BITS: u32 = 48;
 
-/// Node 1: the root of what the kernel sees.
+/// The root of the FUSE mount.
 pub const ROOT: NodeId = NodeId(1);
 
-/// The directory in which images belong to others ([`super::owners`]): the last node of the pseudo tree.
+/// The directory of ID-mapped views ([`super::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 
 /// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as a double.
 pub(crate) const EMPTY: NodeId = NodeId(1 << 44);
 
-/// Which mount of the daemon; 0 for pseudo directories.
+/// The index of a mount; 0 for pseudo directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MountIndex(pub u16);
 
@@ -26,19 +25,18 @@ impl MountIndex {
     pub const PSEUDO: Self = Self(0);
 }
 
-/// A node as the kernel names it.
+/// A FUSE node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// Composes the id of an image's inode (which has at most 48 bits; more are cut off).
+    /// Returns the id of an image's inode, truncating `ino` to 48 bits.
     pub fn new(mount: MountIndex, ino: Ino) -> Self {
         Self(u64::from(mount.0) << INO_BITS | (ino.0 & ((1 << INO_BITS) - 1)))
     }
 
     /// Returns the mount.
     pub fn mount(self) -> MountIndex {
-        // 64 - 48 bits remain.
         MountIndex((self.0 >> INO_BITS) as u16)
     }
 

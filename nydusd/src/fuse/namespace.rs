@@ -1,9 +1,8 @@
 //! The tree that the kernel sees: pseudo directories, and images mounted on them.
 //!
-//! The tree is an immutable `Table` behind a lock that is held for the time of one pointer's copy; a mount or
-//! an unmount makes the next table. So a request sees one consistent tree from its beginning to its end, and an
-//! image that is unmounted meanwhile lives until its last request is answered. An image that somebody looks up with other
-//! owners ([`owners`]) gets another mount number, and no instance of its own.
+//! The tree is a copy-on-write `Table`: a mount or an unmount swaps in a new one. So a request sees one consistent tree, and an unmounted
+//! image lives until its last request is answered. An ID-mapped *view* of an image ([`owners`]) has its own mount index and shares the
+//! image's instance.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -21,24 +20,24 @@ use crate::instance::Instance;
 
 pub(crate) mod saved;
 
-/// Why the tree cannot be changed so.
+/// A rejected change of the tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
-    /// Something is mounted there.
+    /// The mountpoint is in use.
     #[error("object or filesystem already exists")]
     Exists,
-    /// Nothing is mounted there.
+    /// Nothing is mounted at the path.
     #[error("object or filesystem doesn't exist")]
     Missing,
-    /// The path is not one.
+    /// The path is invalid.
     #[error("mountpoint `{0}` is not an absolute path without `.` and `..`")]
     Path(String),
-    /// All mount numbers are taken.
+    /// All mount indices are in use.
     #[error("{} filesystems are mounted already", u16::MAX)]
     Full,
 }
 
-/// A name whose meaning changed, which the kernel has to be told.
+/// A name to invalidate in the kernel's cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changed {
     /// The directory.
@@ -48,7 +47,7 @@ pub struct Changed {
 }
 
 impl Changed {
-    /// What is mounted at `/` takes the place of the root.
+    /// The root itself, which an image at `/` replaces.
     pub(crate) fn root() -> Self {
         Self { parent: ROOT, name: OsString::new() }
     }
@@ -63,15 +62,15 @@ pub(crate) struct Pseudo {
     pub(crate) mount: Option<MountIndex>,
 }
 
-/// The tree at one moment.
+/// An immutable version of the tree.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
     nodes: HashMap<u64, Pseudo>,
     mounts: HashMap<MountIndex, Arc<Instance>>,
-    /// How the images were mounted that a successor could not open.
+    /// The saved specs of images that could not be reopened after failover.
     lost: HashMap<MountIndex, Arc<RawValue>>,
     views: HashMap<MountIndex, View>,
-    /// Of mounts and views; none for those that were inherited without one.
+    /// For mounts and views. An inherited one may have none.
     identities: HashMap<MountIndex, Identity>,
     /// Whether the kernel resolves file handles on this connection.
     handles: bool,
@@ -79,20 +78,20 @@ pub(crate) struct Table {
     next_mount: u16,
 }
 
-/// An image with other owners.
+/// An ID-mapped view of an image.
 #[derive(Debug, Clone)]
 struct View {
     of: MountIndex,
-    /// In the directory of such images.
+    /// Its name in [`owners::DIRECTORY`].
     name: OsString,
     owners: Arc<Owners>,
 }
 
-/// An image, as one of its mounts shows it.
+/// An image as seen through one mount or view.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shown<'a> {
     pub(crate) instance: &'a Arc<Instance>,
-    /// Present if its files belong to others than it says.
+    /// The ID mapping of a view.
     pub(crate) owners: Option<&'a Owners>,
     pub(crate) identity: Identity,
 }
@@ -105,12 +104,10 @@ impl Deref for Shown<'_> {
     }
 }
 
-/// What a node id stands for.
+/// A resolved node id.
 #[derive(Debug)]
 pub(crate) enum Node<'a> {
-    /// A pseudo directory.
     Pseudo(u64, &'a Pseudo),
-    /// An inode of an image.
     Image(MountIndex, Shown<'a>, Ino),
 }
 
@@ -130,7 +127,7 @@ impl Table {
         }
     }
 
-    /// Returns what `node` stands for; `None` if it was unmounted.
+    /// Resolves a node id; `None` if its image was unmounted.
     pub(crate) fn node(&self, node: NodeId) -> Option<Node<'_>> {
         let mount = node.mount();
         if mount != MountIndex::PSEUDO {
@@ -138,7 +135,7 @@ impl Table {
         }
         let pseudo = self.nodes.get(&node.0)?;
         match pseudo.mount {
-            // Only the root is met as a pseudo node although it is covered.
+            // The root is the only covered directory that the kernel addresses by its pseudo node id.
             Some(index) if node == ROOT => {
                 let shown = self.shown(index)?;
                 Some(Node::Image(index, shown, shown.root()))
@@ -169,12 +166,11 @@ impl Table {
         Some(image.join(shown.path_of(node.ino())?))
     }
 
-    /// Returns what is mounted.
     pub(crate) fn images(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.mounts.values()
     }
 
-    /// Whether a node belongs to an image that is mounted, and could not be opened again by a successor.
+    /// Returns whether a node belongs to an image that could not be reopened after failover.
     pub(crate) fn is_lost(&self, node: NodeId) -> bool {
         let mount = match node.mount() {
             MountIndex::PSEUDO => self.nodes.get(&node.0).and_then(|pseudo| pseudo.mount),
@@ -183,7 +179,7 @@ impl Table {
         mount.is_some_and(|mount| self.lost.contains_key(&mount))
     }
 
-    /// Whether `instance` still serves a mount; without one, whether the mount is still lost.
+    /// Returns whether `instance` still serves a mount or, for `None`, whether the mount is still lost.
     pub(crate) fn is_served_by(&self, mount: MountIndex, instance: Option<&Arc<Instance>>) -> bool {
         match instance {
             Some(instance) => self.mounts.get(&mount).is_some_and(|serving| Arc::ptr_eq(serving, instance)),
@@ -191,18 +187,18 @@ impl Table {
         }
     }
 
-    /// Returns the root of the image that [`Namespace::view`] has made of this name.
+    /// Returns the root of an existing view.
     fn view(&self, name: &OsStr) -> Option<NodeId> {
         let (&mount, _) = self.views.iter().find(|(_, view)| view.name == name)?;
         Some(NodeId::new(mount, self.shown(mount)?.root()))
     }
 
-    /// Returns the node that the name of a pseudo directory leads to.
+    /// Looks up a name in a pseudo directory.
     pub(crate) fn child(&self, parent: &Pseudo, name: &OsStr) -> Option<NodeId> {
         parent.children.get(name).map(|&child| self.covered(child))
     }
 
-    /// Returns the root of what is mounted on a pseudo directory, or the directory itself.
+    /// Returns the root of the image on a pseudo directory, or the directory itself.
     pub(crate) fn covered(&self, node: u64) -> NodeId {
         let mount = self.nodes.get(&node).and_then(|pseudo| pseudo.mount);
         match mount.and_then(|index| Some((index, self.mounts.get(&index)?))) {
@@ -215,7 +211,7 @@ impl Table {
         path.iter().try_fold(ROOT.0, |node, name| self.nodes.get(&node)?.children.get(*name).copied())
     }
 
-    /// Takes a free mount number for `instance`, or for a view of it.
+    /// Allocates a mount index for `instance`, or for a view of it.
     fn allocate(&mut self, instance: &Instance) -> Option<MountIndex> {
         for _ in 0..=u16::MAX {
             let index = MountIndex(self.next_mount);
@@ -238,12 +234,12 @@ pub struct Namespace(Arc<Tree>);
 #[derive(Debug)]
 struct Tree {
     table: RwLock<Arc<Table>>,
-    /// Held by the one who makes the next table. With it go the names that the kernel is being told to forget.
+    /// The names whose invalidation is pending. The lock also serializes changes of the table.
     revoking: Mutex<Vec<Changed>>,
     recorder: OnceLock<Recorder>,
 }
 
-/// Writes each table down before anybody sees it.
+/// Saves each table before it is published.
 struct Recorder(Box<Record>);
 
 type Record = dyn Fn(&Table, &[Changed]) + Send + Sync;
@@ -262,19 +258,19 @@ impl Default for Namespace {
 }
 
 impl Namespace {
-    /// Returns the tree as it is now.
+    /// Returns the current table.
     pub(crate) fn table(&self) -> Arc<Table> {
         self.0.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Has every table written down from now on, this one first.
+    /// Installs the recorder, and saves the current table.
     pub(crate) fn record(&self, recorder: impl Fn(&Table, &[Changed]) + Send + Sync + 'static) {
         let revoking = self.revoking();
         let recorder = self.0.recorder.get_or_init(|| Recorder(Box::new(recorder)));
         (recorder.0)(&self.table(), &revoking);
     }
 
-    /// Has the present table written down again: what goes with it changed.
+    /// Saves the current table again, after a change of the state that is saved with it.
     pub(crate) fn record_again(&self) {
         let revoking = self.revoking();
         if let Some(recorder) = self.0.recorder.get() {
@@ -282,12 +278,12 @@ impl Namespace {
         }
     }
 
-    /// Returns the names that the kernel may still know wrongly.
+    /// Returns the names that may be stale in the kernel's cache.
     pub(crate) fn unrevoked(&self) -> Vec<Changed> {
         self.revoking().clone()
     }
 
-    /// Notes that the kernel was told of names.
+    /// Removes names from the pending invalidations.
     pub(crate) fn revoked(&self, changed: &[Changed]) {
         let mut revoking = self.revoking();
         revoking.retain(|other| !changed.contains(other));
@@ -300,21 +296,21 @@ impl Namespace {
         self.0.revoking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what is mounted at `path`.
+    /// Returns the image at `path`.
     pub fn get(&self, path: &str) -> Option<Arc<Instance>> {
         let table = self.table();
         let index = table.nodes.get(&table.find(&components(path).ok()?)?)?.mount?;
         table.mounts.get(&index).cloned()
     }
 
-    /// Returns all that is mounted.
+    /// Returns all images, sorted by mountpoint.
     pub fn all(&self) -> Vec<Arc<Instance>> {
         let mut all: Vec<_> = self.table().mounts.values().cloned().collect();
         all.sort_by(|a, b| a.mountpoint().cmp(b.mountpoint()));
         all
     }
 
-    /// Mounts `instance` at its mountpoint, making the directories on the way.
+    /// Mounts `instance` at its mountpoint, creating the parent directories.
     pub fn mount(&self, instance: Arc<Instance>) -> Result<Vec<Changed>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
@@ -341,7 +337,7 @@ impl Namespace {
             }
             let index = match table.nodes.get(&node).and_then(|pseudo| pseudo.mount) {
                 Some(index) if table.mounts.contains_key(&index) => return Err(TreeError::Exists),
-                // What a successor could not open is mounted again where it was.
+                // A lost image keeps its index when it is mounted again.
                 Some(index) => index,
                 None => table.allocate(&instance).ok_or(TreeError::Full)?,
             };
@@ -354,8 +350,8 @@ impl Namespace {
         })
     }
 
-    /// Returns the root of an image with other owners, by its name in [`owners::DIRECTORY`]; none if that says nothing, or names an image that
-    /// is not mounted.
+    /// Returns the root of the view `name` in [`owners::DIRECTORY`], creating it if needed. `None` if the name is invalid or its image is
+    /// not mounted.
     pub(crate) fn view(&self, name: &OsStr) -> Option<NodeId> {
         if let Some(known) = self.table().view(name) {
             return Some(known);
@@ -375,7 +371,7 @@ impl Namespace {
         made.ok()
     }
 
-    /// Puts `instance` in the place of what is mounted at its mountpoint, under the same node ids.
+    /// Replaces the image at the mountpoint of `instance`, keeping the node ids.
     pub fn replace(&self, instance: Arc<Instance>) -> Result<Arc<Instance>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
@@ -386,7 +382,7 @@ impl Namespace {
         })
     }
 
-    /// Has `instance` serve an inherited mount in the place of `old`; false if the mount was changed meanwhile.
+    /// Replaces `old` with `instance` on an inherited mount; returns false if the mount has changed meanwhile.
     pub(crate) fn reopened(&self, mount: MountIndex, old: Option<&Arc<Instance>>, instance: Arc<Instance>) -> bool {
         let changed = self.change(|table| {
             if !table.is_served_by(mount, old) {
@@ -398,7 +394,7 @@ impl Namespace {
         changed.is_ok()
     }
 
-    /// Unmounts what is mounted at `path`, and removes the directories that were only there for it.
+    /// Unmounts the image at `path`, and removes parent directories that become empty.
     pub fn umount(&self, path: &str) -> Result<(Arc<Instance>, Vec<Changed>), TreeError> {
         components(path)?;
         self.get(path).ok_or(TreeError::Missing)?;
@@ -406,7 +402,7 @@ impl Namespace {
         Ok((instance.ok_or(TreeError::Missing)?, changed))
     }
 
-    /// As [`Self::umount`], also for an image that a successor could not open.
+    /// As [`Self::umount`], but also accepts a lost image.
     pub(crate) fn remove(&self, path: &str) -> Result<(Option<Arc<Instance>>, Vec<Changed>), TreeError> {
         let path = components(path)?;
         self.change(|table| {
@@ -439,12 +435,12 @@ impl Namespace {
         })
     }
 
-    /// Makes the next table; `change` returns also the names that the kernel has to be told.
+    /// Applies `change` to a copy of the table and publishes it. `change` also returns the names to invalidate.
     fn change<T>(
         &self,
         change: impl FnOnce(&mut Table) -> Result<(T, Vec<Changed>), TreeError>,
     ) -> Result<T, TreeError> {
-        // One at a time; readers go on with the table that is there.
+        // Readers keep using the current table meanwhile.
         let mut revoking = self.revoking();
         let mut next = Table::clone(&self.table());
         let (result, changed) = change(&mut next)?;

@@ -1,9 +1,8 @@
-//! Whom files belong to in a container that has a user namespace.
+//! ID mapping of file owners, for containers with a user namespace.
 //!
-//! The image says ids of the container, the kernel wants those outside of it. Images are mounted once: in [`DIRECTORY`] each is found
-//! again under names that say how ids are mapped, `17~0-100000-65536` for `17`, and what is there is the same image with other owners.
-//! Nothing has to be mounted, remembered or unmounted for that. The directory is root's alone: who may choose the mapping may
-//! read everything.
+//! An image has the container's ids, and the kernel needs the host's. Each mounted image also appears in [`DIRECTORY`] under any name that
+//! encodes a mapping, such as `17~0-100000-65536` for `17`. Such a view needs no mount or unmount call. Only root may enter the directory,
+//! because a caller that chooses the mapping can read every file.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,16 +10,16 @@ use std::path::Path;
 
 use crate::sys::idmap;
 
-/// Where the images are that belong to others; beside those that are mounted in the root, and not listed there.
+/// The unlisted directory of ID-mapped views, in the root of the FUSE mount.
 pub const DIRECTORY: &str = ".userns";
 
-/// Stands for an id that has no place outside: the kernel shows nobody.
+/// Stands for an unmapped id, which the kernel shows as its overflow id.
 const NOBODY: u32 = u32::MAX;
 
-/// Longest name that the kernel takes.
+/// The kernel's `NAME_MAX`.
 const LONGEST: usize = 255;
 
-/// Ids from `inner` on are those from `outer` on.
+/// Maps `size` container ids from `inner` to host ids from `outer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Range {
     inner: u32,
@@ -32,13 +31,13 @@ impl Range {
     fn read(text: &str, separator: char) -> Option<Self> {
         let mut numbers = text.split(separator).map(|number| number.parse::<u32>().ok());
         let (inner, outer, size) = (numbers.next()??, numbers.next()??, numbers.next()??);
-        // The highest id stands for none.
+        // `u32::MAX` is not a valid id.
         let fits = size > 0 && inner.checked_add(size).is_some() && outer.checked_add(size).is_some();
         (fits && numbers.next().is_none()).then_some(Self { inner, outer, size })
     }
 }
 
-/// How the ids of a user namespace are mapped.
+/// The uid and gid mappings of a user namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owners {
     users: Vec<Range>,
@@ -46,8 +45,8 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Reads mappings as containerd writes them: `inner:outer:size`, with commas between several. None if they are none, or if they
-    /// leave out root, to whom the root directory must belong.
+    /// Parses containerd's format: comma-separated `inner:outer:size`. Returns `None` if a mapping is invalid or omits root, which must own
+    /// the root directory.
     pub fn parse(users: &str, groups: &str) -> Option<Self> {
         Self::read(users, groups, ',', ':')
     }
@@ -60,15 +59,12 @@ impl Owners {
         (user != NOBODY && group != NOBODY).then_some(owners)
     }
 
-    /// Returns the user and the group outside that root is.
+    /// Returns the host uid and gid of the container's root.
     pub fn root(&self) -> (u32, u32) {
         (self.user(0), self.group(0))
     }
 
-    /// Mounts a directory of the local disk once more at `at`, read-only and with these owners.
-    ///
-    /// # Errors
-    /// When the kernel or the file system cannot.
+    /// Creates a read-only ID-mapped mount of a local directory. Fails if the kernel or the filesystem does not support that.
     pub fn mount(&self, source: &Path, at: &Path) -> io::Result<()> {
         let table = |ranges: &[Range]| -> String {
             ranges.iter().map(|Range { inner, outer, size }| format!("{inner} {outer} {size}\n")).collect()
@@ -76,7 +72,7 @@ impl Owners {
         idmap::attach(source, at, &table(&self.users), &table(&self.groups))
     }
 
-    /// Returns the name in [`DIRECTORY`] of the image that is mounted as `image`; none if it would be too long.
+    /// Returns the name in [`DIRECTORY`] of the view of `image`; `None` if it would be too long.
     pub fn name_of(&self, image: &str) -> Option<String> {
         let text = |ranges: &[Range]| {
             let ranges = ranges.iter().map(|Range { inner, outer, size }| format!("{inner}-{outer}-{size}"));
@@ -87,7 +83,7 @@ impl Owners {
         (name.len() <= LONGEST).then_some(name)
     }
 
-    /// Reads such a name; returns also how the image is called.
+    /// Parses the name of a view into the image's name and the mappings.
     pub(crate) fn of_name(name: &OsStr) -> Option<(&str, Self)> {
         let (image, mappings) = name.to_str()?.split_once('~')?;
         let (users, groups) = mappings.split_once('~').unwrap_or((mappings, mappings));
@@ -114,7 +110,7 @@ impl Owners {
         }
     }
 
-    /// Maps an access control list: a version, then tag, permissions and id of each entry, little-endian.
+    /// Maps a POSIX ACL: a version, then tag, permissions and id of each entry, little-endian.
     fn list(&self, value: &mut [u8]) {
         const USER: u16 = 0x02;
         const GROUP: u16 = 0x08;
@@ -130,8 +126,8 @@ impl Owners {
         }
     }
 
-    /// Maps capabilities: those that say nothing of a namespace are good in the first one only, so they become those of the namespace
-    /// whose root is ours.
+    /// Maps file capabilities. Versions 1 and 2 are valid only in the initial user namespace, so they become version 3 with the mapped root
+    /// id.
     fn capability(&self, mut value: Vec<u8>) -> Vec<u8> {
         const VERSION: u32 = 0xff00_0000;
         const OF_NAMESPACE: u32 = 0x0300_0000;

@@ -1,19 +1,18 @@
-//! The kernel's requests, in memory that outlives this process.
+//! FUSE requests in shared memory that outlives this process.
 //!
-//! The kernel forgets a request once it was read: if the server dies before it answers, the reader waits for ever. So each serving thread
-//! reads into a slot of shared memory and marks the slot when the answer is written. A successor that is handed the connection and the
-//! memory answers what is left there. [`failover`](crate::failover) says who hands it over.
+//! The kernel does not resend a request that was read: if the server dies before it replies, the reader hangs. So each thread reads into a
+//! slot of shared memory and marks the slot after the reply. A successor receives the connection and the memory through
+//! [`failover`](crate::failover), and answers the unmarked slots.
 //!
 //! | layout | slots | connection |
 //! | --- | --- | --- |
-//! | 1 | 1,024. A server of layout 2 adds more behind them, and its holder takes them back before a server of layout 1 follows | no file handles |
+//! | 1 | 1,024. A server of layout 2 adds more, and its holder vacates them before it starts a server of layout 1 | no file handles |
 //! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
 //!
 //! A connection keeps the layout of the server that mounted it.
 //!
-//! Rules that were learned from lost requests: a slot's page is written before the kernel is asked for a request, since the kernel cannot
-//! bring it in for a process that is being killed; the request is never changed in its slot; a reply is written from memory that is
-//! present for the same reason.
+//! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's page is touched before
+//! the read, and a reply is written from resident memory. A request is never modified in its slot.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,49 +29,48 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
-/// Slots that every layout has. Blocks count from 1, behind the head.
+/// The slots of every layout. Block 0 is the header.
 const BASE_SLOTS: usize = 1024;
 
-/// All slots: for the 65,535 requests that the kernel reads ahead, and as many readers. Only those in use take memory.
+/// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
 const SLOTS: usize = (1 << 17) - 1;
 
-/// The versions of all that a successor reads: the slots, and the documents.
+/// The versions of the failover state: the slots and the documents.
 pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
 /// See [`LAYOUT_1`].
 pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
 
-/// A request is given up when its servers died so often: a death by a fault counts [`FAULT`], one by a kill counts 1.
+/// A request fails once its servers' deaths add up to this. A crash counts [`FAULT`], a kill counts 1.
 const MOST_DEATHS: u64 = 20;
-/// See [`MOST_DEATHS`].
 const FAULT: u64 = 4;
 
-/// Words of the first block.
+/// Words of the header block.
 mod head {
     pub(super) const LAYOUT: usize = 0;
-    /// How long the slowest request may take, in milliseconds.
+    /// The longest request deadline, in milliseconds.
     pub(super) const PATIENCE: usize = 1;
-    /// Which of the two documents counts (1 or 2; 0: none), and their lengths.
+    /// The current document (1 or 2; 0 for none), and the lengths of both.
     pub(super) const DOCUMENT: usize = 2;
     pub(super) const LENGTHS: [usize; 2] = [3, 4];
-    /// When the server last showed that it is not stopped.
+    /// The time of the server's last heartbeat.
     pub(super) const PULSE: usize = 5;
     /// The highest block that may hold a request; 0 in layout 1.
     pub(super) const HIGHEST: usize = 6;
 }
 
-/// Words behind a request.
+/// Words after the request in each slot.
 mod word {
-    /// The request that was answered last.
+    /// The id of the last answered request.
     pub(super) const ANSWERED: usize = 0;
-    /// The request whose reader got a signal.
+    /// The id of the request whose reader got a signal.
     pub(super) const INTERRUPTED: usize = 1;
-    /// When it was read, in milliseconds of the monotonic clock; 0 while it is parked.
+    /// The time of the read, in milliseconds of the monotonic clock; 0 while the request is parked.
     pub(super) const SINCE: usize = 2;
     /// See [`super::MOST_DEATHS`].
     pub(super) const DEATHS: usize = 3;
 }
 
-/// Where the two documents begin in the file. Both grow as they need; memory is used by what is written.
+/// File offsets of the two documents. The file is sparse, so only written bytes take memory.
 const DOCUMENTS: [u64; 2] = [1 << 30, 2 << 30];
 
 /// The slots of one connection.
@@ -81,21 +79,21 @@ pub(crate) struct Requests {
     memory: Shared,
     free: Mutex<Free>,
     freed: Condvar,
-    /// One document is written at a time.
+    /// Serializes writes of documents.
     writing: Mutex<()>,
 }
 
-/// The slots that can be taken, the lowest first.
+/// The free slots, allocated lowest first.
 #[derive(Debug)]
 struct Free {
     used_before: BinaryHeap<Reverse<usize>>,
-    /// The first block of those that were never used.
+    /// The first block that was never used.
     next: usize,
-    /// The last block that a successor is sure to look at.
+    /// The last block that every possible successor reads.
     limit: usize,
 }
 
-/// A slot that belongs to one thread, or to a parked read. Free again when dropped.
+/// A slot of shared memory, owned by a thread or a parked read. Freed when dropped.
 #[derive(Debug)]
 pub(crate) struct Place {
     requests: Arc<Requests>,
@@ -109,15 +107,11 @@ pub(crate) struct Unanswered {
     pub(crate) request: Box<[u8; REQUEST]>,
     /// Its reader got a signal.
     pub(crate) interrupted: bool,
-    /// Too many servers died with it.
+    /// Too many servers died with this request pending.
     pub(crate) hopeless: bool,
 }
 
 impl Requests {
-    /// Makes free slots.
-    ///
-    /// # Errors
-    /// When there is no memory for them.
     pub(crate) fn new() -> io::Result<Self> {
         let memory = Shared::new(SLOTS + 1)?;
         memory.word(0, head::LAYOUT).store(LAYOUT, Release);
@@ -128,10 +122,7 @@ impl Requests {
         Self { memory, free: Mutex::new(free), freed: Condvar::new(), writing: Mutex::default() }
     }
 
-    /// Takes over the slots of a server that is dead; returns its requests, the oldest first.
-    ///
-    /// # Errors
-    /// When the file is of another version.
+    /// Takes over the slots of a dead server and returns its requests, oldest first. Fails for an unknown layout.
     pub(crate) fn inherit(file: File, by_fault: bool) -> io::Result<(Arc<Self>, Vec<Unanswered>)> {
         let memory = Self::open(file)?;
         let mut open = settle(&memory);
@@ -149,7 +140,7 @@ impl Requests {
             let death = if by_fault { FAULT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
             let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);
-            // The read's deadline begins anew.
+            // The read's deadline restarts.
             memory.word(block, word::SINCE).store(now(), Release);
             let place = Place { requests: requests.clone(), block };
             Unanswered { place, request, interrupted, hopeless: deaths >= MOST_DEATHS }
@@ -159,7 +150,7 @@ impl Requests {
     }
 
     fn open(file: File) -> io::Result<Shared> {
-        // The file of layout 1 is long enough, too: its documents lie behind all slots.
+        // A file of layout 1 is long enough too: its documents come after all slots.
         let memory = Shared::map(file, SLOTS + 1)?;
         match memory.word(0, head::LAYOUT).load(Acquire) {
             LAYOUT | LAYOUT_1 => Ok(memory),
@@ -170,12 +161,11 @@ impl Requests {
         }
     }
 
-    /// Returns the layout of the connection.
     pub(crate) fn layout(&self) -> u64 {
         self.memory.word(0, head::LAYOUT).load(Acquire)
     }
 
-    /// Lets all slots be used on a connection of layout 1. Its holder must know of them.
+    /// Enables all slots on a connection of layout 1. The holder must support them.
     pub(crate) fn extend(&self) {
         self.free().limit = SLOTS;
         self.freed.notify_all();
@@ -185,12 +175,11 @@ impl Requests {
         self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the file, to be handed over.
     pub(crate) fn file(&self) -> &File {
         self.memory.file()
     }
 
-    /// Takes a slot; waits if none is free.
+    /// Allocates a slot; blocks if none is free.
     pub(crate) fn take(self: &Arc<Self>) -> Place {
         let mut free = self.free();
         let block = loop {
@@ -214,7 +203,7 @@ impl Requests {
         Place { requests: self.clone(), block }
     }
 
-    /// Writes a document that a successor [reads](Self::document), in the place of the last one.
+    /// Atomically replaces the [document](Self::document) for a successor.
     pub(crate) fn write_document(&self, bytes: &[u8]) -> io::Result<()> {
         let _one = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.memory.word(0, head::DOCUMENT);
@@ -228,7 +217,7 @@ impl Requests {
         let (old, length) = (DOCUMENTS[1 - next], DOCUMENTS[0]);
         let (old, length) = (i64::try_from(old).unwrap_or(i64::MAX), i64::try_from(length).unwrap_or(i64::MAX));
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        // It may hold credentials, and takes memory.
+        // The old document takes memory and may hold credentials.
         fallocate(self.file(), flags, old, length).map_err(io::Error::from)
     }
 
@@ -248,18 +237,17 @@ impl Requests {
         Ok(bytes)
     }
 
-    /// Shows that this process is not stopped.
     pub(crate) fn beat(&self) {
         self.memory.word(0, head::PULSE).store(now(), Release);
     }
 
-    /// Says how long the slowest request may take.
+    /// Raises the time after which the holder considers a request overdue.
     pub(crate) fn be_patient(&self, milliseconds: u64) {
         self.memory.word(0, head::PATIENCE).fetch_max(milliseconds, AcqRel);
     }
 }
 
-/// Looks at the requests of a server that it does not serve.
+/// The holder's view of the request memory.
 #[derive(Debug)]
 pub(crate) struct Observer(Shared);
 
@@ -268,16 +256,12 @@ impl Observer {
         Requests::open(file).map(Self)
     }
 
-    /// Returns the layout of the connection.
     pub(crate) fn layout(&self) -> u64 {
         self.0.word(0, head::LAYOUT).load(Acquire)
     }
 
-    /// Puts the requests of a dead server where a successor of layout 1 finds them: into its slots or, if they are too many, back
-    /// into the kernel's queue.
-    ///
-    /// # Errors
-    /// When they are too many, and the kernel is older than 6.9. Nothing is lost then.
+    /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do not fit, back into
+    /// the kernel's queue. The latter fails before Linux 6.9, without losing a request.
     pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
         const RESEND: i32 = 7;
         let (memory, open) = (&self.0, settle(&self.0));
@@ -296,12 +280,11 @@ impl Observer {
         discard(memory, BASE_SLOTS + 1..SLOTS + 1)
     }
 
-    /// Returns what changes as long as the server is not stopped.
     pub(crate) fn pulse(&self) -> u64 {
         self.0.word(0, head::PULSE).load(Acquire)
     }
 
-    /// Returns for how many milliseconds a request is overdue; 0 if none is.
+    /// Returns by how many milliseconds the oldest request is overdue, or 0.
     pub(crate) fn overdue(&self) -> u64 {
         let patience = self.0.word(0, head::PATIENCE).load(Acquire);
         let now = now();
@@ -316,7 +299,7 @@ impl Observer {
 }
 
 impl Place {
-    /// Waits for a request of the kernel; `rest` takes what the slot has no room for. Returns its whole length.
+    /// Reads a request from the kernel and returns its full length. Bytes that do not fit the slot go to `rest`.
     pub(crate) fn receive(&self, device: &File, rest: &mut [u8], request: &mut [u8; REQUEST]) -> Result<usize, Errno> {
         let memory = &self.requests.memory;
         memory.word(self.block, word::SINCE).store(0, Relaxed);
@@ -327,17 +310,17 @@ impl Place {
         Ok(length)
     }
 
-    /// Notes that a request needs nothing more.
+    /// Marks a request as answered.
     pub(crate) fn answered(&self, unique: u64) {
         self.requests.memory.word(self.block, word::ANSWERED).store(unique, Release);
     }
 
-    /// Stops the clock by which the holder finds hung requests, or starts it anew.
+    /// Stops or restarts the timer with which the holder detects hung requests.
     pub(crate) fn park(&self, parked: bool) {
         self.requests.memory.word(self.block, word::SINCE).store(if parked { 0 } else { now() }, Release);
     }
 
-    /// Notes that the reader of a request got a signal.
+    /// Records that the reader of a request got a signal.
     pub(crate) fn interrupted(&self, unique: u64) {
         self.requests.memory.word(self.block, word::INTERRUPTED).store(unique, Release);
     }
@@ -355,7 +338,7 @@ impl Drop for Place {
     }
 }
 
-/// Carries out the requests of a dead server that take no reply; returns the blocks of the others, in order.
+/// Processes a dead server's requests that take no reply; returns the blocks of the others, in order.
 fn settle(memory: &Shared) -> Vec<usize> {
     let highest = usize::try_from(memory.word(0, head::HIGHEST).load(Acquire)).unwrap_or(SLOTS);
     let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
@@ -384,7 +367,7 @@ fn settle(memory: &Shared) -> Vec<usize> {
     open
 }
 
-/// Gives the memory of blocks back; they read as free slots afterwards.
+/// Releases the memory of blocks, which then read as free slots.
 fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
     if blocks.is_empty() {
         return Ok(());
@@ -393,17 +376,16 @@ fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
     Ok(fallocate(memory.file(), flags, (blocks.start * BLOCK) as i64, (blocks.len() * BLOCK) as i64)?)
 }
 
-/// Returns the request that an interruption is about.
+/// Returns the id of the request that an interrupt targets.
 pub(crate) fn interrupted_by(interruption: &[u8]) -> Option<u64> {
     interruption.get(size_of::<InHeader>()..)?.first_chunk().copied().map(u64::from_ne_bytes)
 }
 
-/// Whether the kernel expects no reply to such a request.
 pub(crate) fn takes_no_reply(opcode: u32) -> bool {
     [Opcode::Forget, Opcode::BatchForget, Opcode::Interrupt].iter().any(|other| *other as u32 == opcode)
 }
 
-/// Returns the monotonic time in milliseconds: it is the same for all processes, and never 0.
+/// Returns the monotonic time in milliseconds, which all processes share. Never 0.
 fn now() -> u64 {
     let now =
         clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |time| time.tv_sec() * 1000 + time.tv_nsec() / 1_000_000);
@@ -414,7 +396,7 @@ fn now() -> u64 {
 mod tests {
     use super::*;
 
-    /// Takes slots and puts a read into each.
+    /// Allocates slots and puts a read into each.
     fn fill(requests: &Arc<Requests>, count: usize) -> Vec<Place> {
         let fill = |place: &Place| {
             let at = (place.block * BLOCK) as u64;
@@ -430,7 +412,7 @@ mod tests {
             (left.place.block, successor.memory.unique(left.place.block).load(Acquire), left.interrupted)
         };
         let found = open.iter().map(describe).collect();
-        // As if it were killed.
+        // Simulates a kill.
         std::mem::forget(open);
         found
     }
@@ -441,7 +423,7 @@ mod tests {
         let places = fill(&requests, 3000);
         places[2999].interrupted(6000);
         let observer = Observer::new(requests.file().try_clone().unwrap()).unwrap();
-        // A kernel that cannot send requests again.
+        // Simulates a kernel that cannot resend requests.
         let device = File::options().write(true).open("/dev/full").unwrap();
         assert!(observer.narrow(&device).is_err());
         assert_eq!(inherited(&requests).len(), 3000);

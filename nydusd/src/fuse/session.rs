@@ -1,7 +1,7 @@
-//! One connection to the kernel and the threads that serve it.
+//! One FUSE connection and the threads that serve it.
 //!
-//! The threads end by themselves when the filesystem is gone (unmounted, and no file of it is open). They cannot be
-//! told to end earlier: a process that wants to leave the mount to a successor just ends.
+//! The threads exit when the filesystem is unmounted and its last file is closed. They cannot be stopped earlier: to leave the mount to a
+//! successor, the process exits.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,22 +30,22 @@ mod worker;
 use watcher::Watcher;
 use worker::Job;
 
-/// What the kernel reads ahead, in KiB. It reads as much around each page fault: with 1 MiB nearly every fault needs two chunks. More
-/// is read ahead by the store, which knows chunks.
+/// The kernel's read-ahead, which it also applies around each page fault: with 1 MiB nearly every fault needs two chunks. Longer read-ahead
+/// is left to prefetch, which knows the chunk boundaries.
 const READ_AHEAD_KIB: u32 = 256;
 
-/// What a session needs to know.
+/// Options of a session.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Where the kernel shows the tree.
+    /// The directory of the FUSE mount.
     pub mountpoint: PathBuf,
-    /// Threads to begin with (1 to 1,024), also the number that stays when all is quiet.
+    /// The initial and minimum number of threads (1 to 1,024).
     pub threads: usize,
-    /// How the mounts are treated.
+    /// One image or many.
     pub mode: Mode,
 }
 
-/// A connection to the kernel that is being served.
+/// A FUSE connection that is being served.
 #[derive(Debug)]
 pub struct Session {
     shared: Arc<Shared>,
@@ -56,7 +56,7 @@ pub struct Session {
 struct Shared {
     device: File,
     options: Options,
-    /// Bytes of a request or reply at most.
+    /// The size of request and reply buffers.
     buffer: usize,
     filesystem: Filesystem,
     requests: Option<Arc<Requests>>,
@@ -66,7 +66,7 @@ struct Shared {
     watcher: Condvar,
     idle: AtomicUsize,
     threads: AtomicUsize,
-    /// Whether the pool was large since memory was last given back.
+    /// Whether the pool has been large since the heap was last trimmed.
     flooded: AtomicBool,
     ended: watch::Sender<bool>,
 }
@@ -78,7 +78,7 @@ impl Session {
         Ok(Self::serve(device, options, namespace, runtime))
     }
 
-    /// Serves a connection that is there already.
+    /// Serves an existing connection.
     pub fn serve(device: File, options: Options, namespace: Namespace, runtime: Handle) -> Self {
         let requests = Requests::new().map(Arc::new).inspect_err(|error| {
             tracing::warn!(%error, "cannot allocate shared request memory; failover is disabled");
@@ -122,12 +122,11 @@ impl Session {
         Self { shared, ended }
     }
 
-    /// Returns how the mounts are treated.
     pub(crate) fn mode(&self) -> Mode {
         self.shared.options.mode
     }
 
-    /// Returns the connection and where its requests stand, for a successor.
+    /// Returns the device and the request memory, for the holder.
     pub(crate) fn inheritance(&self) -> Option<(&File, &Arc<Requests>)> {
         self.shared.requests.as_ref().map(|requests| (&self.shared.device, requests))
     }
@@ -135,24 +134,24 @@ impl Session {
     /// Waits until the filesystem is gone.
     pub async fn ended(&self) {
         let mut ended = self.ended.clone();
-        // The sender lives as long as `self`; an error would mean the same.
+        // The sender lives as long as `self`, so this cannot fail.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
-    /// Returns the requests that are being served.
+    /// Returns the requests in progress.
     pub fn slots(&self) -> &Slots {
         &self.shared.slots
     }
 
-    /// Returns where the tree is mounted.
+    /// Returns the directory of the FUSE mount.
     pub fn mountpoint(&self) -> &Path {
         &self.shared.options.mountpoint
     }
 
-    /// Lets the kernel ask for as much at once as it may, and has it learn the attributes of the root. Not for serving threads: the kernel
-    /// may ask them something meanwhile.
+    /// Sets the kernel's read-ahead, and makes the kernel cache the root's attributes. Must not be called on a FUSE thread, because it
+    /// causes requests.
     pub fn tune(&self) {
-        // Whoever looks at the mount while nobody serves is answered from there.
+        // A `stat` of the mount during a failover is then served from the kernel's cache.
         if let Err(error) = own_mount::stat(self.mountpoint()) {
             tracing::debug!(%error, "cannot stat the mount's root");
         }
@@ -166,8 +165,8 @@ impl Session {
         }
     }
 
-    /// Tells the kernel that names changed. Not for serving threads, nor under any lock that they take: the kernel may
-    /// wait for an answer about the same directory first.
+    /// Invalidates names in the kernel's cache. Must not be called on a FUSE thread or under a lock that those take: the kernel may first
+    /// wait for a reply about the same directory.
     pub fn revoke(&self, changed: &[Changed]) {
         let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
         if let Err(error) = own_mount::notify(&self.shared.device, &messages) {
@@ -175,8 +174,7 @@ impl Session {
         }
     }
 
-    /// Takes the mount out of the tree and waits, for at most `patience`, until nothing is being served; what is still
-    /// waiting then is made to fail.
+    /// Detaches the mount, and waits for requests in progress. After `timeout` it aborts them.
     pub async fn umount(&self, patience: Duration) {
         let mountpoint = self.mountpoint();
         let device = mount::mounted(mountpoint).ok().flatten().map(|mounted| mounted.device);
@@ -209,13 +207,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the notification that makes the kernel forget a name.
+/// Encodes an invalidation notification.
 fn invalidation(change: &Changed) -> Vec<u8> {
     const INVALIDATE_INODE: u32 = 2;
     const INVALIDATE_ENTRY: u32 = 3;
     let (parent, name) = (change.parent.0.to_ne_bytes(), change.name.as_encoded_bytes());
     let (code, body) = if name.is_empty() {
-        // Its attributes, and no data.
+        // Attributes only, no data.
         (INVALIDATE_INODE, [parent, (-1_i64).to_ne_bytes(), [0; 8]].concat())
     } else {
         (INVALIDATE_ENTRY, [&parent[..], &(name.len() as u32).to_ne_bytes(), &[0; 4], name, &[0]].concat())
@@ -224,7 +222,6 @@ fn invalidation(change: &Changed) -> Vec<u8> {
     [&len.to_ne_bytes()[..], &code.to_ne_bytes(), &[0; 8], &body].concat()
 }
 
-/// Returns the size of the kernel's pages.
 fn page_size() -> usize {
     let told = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
     told.and_then(|size| usize::try_from(size).ok()).unwrap_or(4096)

@@ -1,7 +1,6 @@
-//! The requests that are being served, for interruptions and for the API.
+//! The requests in progress, for interrupts and for the API.
 //!
-//! A thread writes down the request that it serves in its slot. A read that is parked keeps the slot, and the thread takes another. All
-//! writes are plain atomics: nothing here slows a request down.
+//! A thread records its current request in its slot, with plain atomic stores. A parked read keeps the slot, and the thread takes another.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::requests::Place;
 use crate::api::types::Inflight;
 
-/// One request.
+/// One request in progress.
 #[derive(Debug, Default)]
 pub struct Slot {
     unique: AtomicU64,
@@ -19,12 +18,11 @@ pub struct Slot {
     opcode: AtomicU32,
     since: AtomicU64,
     interrupted: AtomicU64,
-    /// Where the request stands, if a successor could find it there.
+    /// The request's copy in shared memory, if failover is possible.
     place: Option<Place>,
 }
 
 impl Slot {
-    /// Writes down a request.
     pub(crate) fn begin(&self, unique: u64, opcode: u32, node: u64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         self.opcode.store(opcode, Ordering::Relaxed);
@@ -33,7 +31,7 @@ impl Slot {
         self.unique.store(unique, Ordering::Release);
     }
 
-    /// Crosses out a request that was answered.
+    /// Marks a request as answered.
     pub(crate) fn end(&self, unique: u64) {
         self.unique.store(0, Ordering::Release);
         if let Some(place) = &self.place {
@@ -41,14 +39,13 @@ impl Slot {
         }
     }
 
-    /// Says whether the request is parked. The holder sees no hang in one that is.
+    /// Marks the request as parked or not. The holder never counts a parked request as hung.
     pub(crate) fn park(&self, parked: bool) {
         if let Some(place) = &self.place {
             place.park(parked);
         }
     }
 
-    /// Returns where the request stands in shared memory.
     pub(crate) fn place(&self) -> Option<&Place> {
         self.place.as_ref()
     }
@@ -58,7 +55,7 @@ impl Slot {
         self.interrupted.load(Ordering::Acquire) == unique
     }
 
-    /// Notes such a signal; returns whether the request is this slot's.
+    /// Records a signal if the request is in this slot, and returns whether it is.
     pub(crate) fn interrupt(&self, unique: u64) -> bool {
         if self.unique.load(Ordering::Acquire) != unique {
             return false;
@@ -71,29 +68,27 @@ impl Slot {
     }
 }
 
-/// The slots of a session, by their addresses. Cheap to clone.
+/// The slots of a session, keyed by address. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
-    /// Adds a slot, for requests that are read into `place`.
     pub(crate) fn add(&self, place: Option<Place>) -> Arc<Slot> {
         let slot = Arc::new(Slot { place, ..Slot::default() });
         self.lock().insert(Arc::as_ptr(&slot).addr(), slot.clone());
         slot
     }
 
-    /// Removes a slot that is not used any more.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
         self.lock().remove(&Arc::as_ptr(slot).addr());
     }
 
-    /// Interrupts the request `unique`; returns whether it is being served.
+    /// Interrupts the request `unique`; returns whether it is in progress.
     pub(crate) fn interrupt(&self, unique: u64) -> bool {
         self.lock().values().any(|slot| slot.interrupt(unique))
     }
 
-    /// Returns the requests that are being served.
+    /// Returns the requests in progress.
     pub fn inflight(&self) -> Vec<Inflight> {
         let busy = |slot: &Arc<Slot>| {
             let unique = slot.unique.load(Ordering::Acquire);

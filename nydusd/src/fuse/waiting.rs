@@ -1,8 +1,8 @@
-//! Reads that wait for a source: which of them get a thread, and when each ends without its bytes.
+//! Admission and deadlines of reads that wait for the backend.
 //!
-//! A read waits on the thread that took it, within limits for each file, each image and all images. Beyond them it is *parked*: it stays in
-//! its slot, where a successor finds it, and the thread takes the next request. So hits, metadata and other images never queue behind a
-//! silent registry. Nothing here does I/O or reads a clock.
+//! A read blocks the thread that took it, within limits per file, per image and overall. Beyond them it is *parked*: it stays in its slot,
+//! where a successor finds it, and the thread takes the next request. So cache hits, metadata and other images never queue behind an
+//! unresponsive registry. This module does no I/O and reads no clock.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,35 +18,35 @@ mod tests;
 
 use retries::{Repeat, Retries};
 
-/// Threads that wait for one file: 32 MiB of the kernel's read-ahead.
+/// Blocked threads per file: 32 MiB of the kernel's read-ahead.
 const PER_FILE: usize = 128;
 
-/// Threads that wait for one image, by how many wait for all images. The rest of the pool is for requests that do not wait.
+/// Limits of blocked threads, as pairs of overall and per image. The rest of the pool is for requests that do not block.
 const PER_IMAGE: [(usize, usize); 2] = [(512, 256), (896, 4)];
 
-/// The kernel sends no read-ahead for any image while 65,535 requests of that kind are open.
+/// The kernel sends no read-ahead for any image while 65,535 such requests are pending.
 const MOST_PARKED: usize = 32_768;
 
-/// The store has the same deadline, and its error names the source: it gets the first word.
+/// The blob reader has the same deadline and should fail first, because its error names the source.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// How long a signalled reader waits if its signals cannot be seen. It may have been killed.
+/// How long a signalled reader waits if its signals are not visible. It may have been killed.
 const UNSEEN: Duration = Duration::from_millis(500);
 
 /// See [`Waiting::overdue`].
 const OVERDUE: Duration = Duration::from_millis(300);
 
-/// The latest parked reads of an image are looked at again: another read may have been verifying their chunks.
+/// How many of an image's latest parked reads are checked again: another read may have been verifying their chunks.
 const RECHECKED: usize = 64;
 
-/// A read request of the kernel.
+/// A FUSE read request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Read {
     pub(super) unique: u64,
     pub(super) node: NodeId,
     pub(super) offset: u64,
     pub(super) size: u32,
-    /// The thread that caused it; 0 if it is outside our PID namespace.
+    /// The calling thread; 0 if it is outside nydusd's PID namespace.
     pub(super) thread: u32,
 }
 
@@ -56,50 +56,49 @@ impl Read {
     }
 }
 
-/// A read that waits.
 #[derive(Debug, Clone)]
 pub(super) struct Waiter {
     pub(super) read: Read,
     pub(super) slot: Arc<Slot>,
     arrived: Instant,
-    /// When the first of the failed requests came that this one repeats.
+    /// The arrival of the first failed request that this one retries.
     first_request: Instant,
-    /// Of one request. The kernel repeats one that failed, so a reader waits twice as long.
+    /// Of one request. The kernel retries a failed one, so a reader waits twice as long.
     deadline: Duration,
     /// When a signal was first noticed.
     signalled: Option<Instant>,
-    /// The kernel has its error. The fetch goes on.
+    /// Set once the kernel has been sent an error. The fetch continues.
     ended: Option<End>,
 }
 
-/// What becomes of a read that has to wait.
+/// The decision about a read that has to wait.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
-    /// It waits on its thread, which calls [`Waiting::finish`] afterwards.
+    /// It blocks its thread, which calls [`Waiting::finish`] afterwards.
     Fetch,
-    /// It waits without one.
+    /// It waits without a thread.
     Parked,
     /// It fails at once.
     Refused,
 }
 
-/// Why a read ends without its bytes.
+/// The reason for failing a waiting read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     /// Its reader is dying, or may be.
     Interrupted,
     /// Its deadline has passed.
     Expired,
-    /// It is read-ahead, and too much of that waits. The kernel asks again when a reader needs the page.
+    /// It is read-ahead, and too many reads are parked. The kernel repeats it when a reader needs the page.
     Shed,
 }
 
-/// What a look at all waiting reads asks for.
+/// An action returned by [`Waiting::review`].
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Answer a read whose thread goes on fetching.
+    /// Fail a read whose thread continues to fetch.
     Answer(Read, End),
-    /// Answer a parked read, and free its slot.
+    /// Fail a parked read, and free its slot.
     Drop(Waiter, End),
     /// Give a parked read a thread.
     Fetch(Waiter),
@@ -107,11 +106,11 @@ pub(super) enum Step {
 
 #[derive(Debug)]
 struct Image {
-    /// Reads that have a thread, and how many of them each file has.
+    /// Reads that have a thread, and their number per file.
     fetching: HashMap<u64, Waiter>,
     files: HashMap<NodeId, usize>,
     parked: VecDeque<Waiter>,
-    /// When a fetch last succeeded. A queue that moves has no deadline.
+    /// When a fetch last succeeded. Progress restarts the deadlines.
     progress: Instant,
 }
 
@@ -125,7 +124,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Takes a read that cannot be answered at once. One that is `local` needs no source, and is never parked.
+    /// Admits a read that cannot be answered at once. A `local` read needs no backend, and is never parked.
     pub(super) fn enter(
         &mut self,
         read: Read,
@@ -157,7 +156,7 @@ impl Waiting {
         }
     }
 
-    /// Notes that a thread has fetched or failed, before it answers; returns a parked read for it to go on with.
+    /// Records the end of a fetch, before the reply. Returns a parked read for the same thread.
     pub(super) fn finish(&mut self, read: &Read, succeeded: bool, now: Instant) -> Option<Waiter> {
         let image = self.images.get_mut(&read.node.mount())?;
         let waiter = image.fetching.remove(&read.unique)?;
@@ -181,7 +180,7 @@ impl Waiting {
         self.open().filter(|waiter| waiter.is_signalled()).map(|waiter| waiter.read).collect()
     }
 
-    /// Returns the reads without a known signal that have waited so long that their readers are looked at.
+    /// Returns the reads without a known signal that have waited long enough for their readers to be polled.
     pub(super) fn overdue(&self, now: Instant) -> Vec<Read> {
         let overdue = self.open().filter(|waiter| now >= waiter.arrived + OVERDUE && !waiter.is_signalled());
         overdue.map(|waiter| waiter.read).collect()
@@ -192,7 +191,7 @@ impl Waiting {
         all.filter(|waiter| waiter.ended.is_none())
     }
 
-    /// Looks at all reads. `dying` says for those whose reader has a signal whether the reader dies, if that can be seen.
+    /// Checks all reads. `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not visible.
     pub(super) fn review(
         &mut self,
         dying: &HashMap<u64, Option<bool>>,
@@ -229,13 +228,13 @@ impl Waiting {
         steps
     }
 
-    /// Forgets what has ended; returns whether [`Self::review`] has anything left to look at.
+    /// Drops finished state; returns whether [`Self::review`] has work left.
     pub(super) fn prune(&mut self, now: Instant) -> bool {
         self.images.retain(|_, image| !image.fetching.is_empty() || !image.parked.is_empty());
         self.retries.prune(now) || !self.images.is_empty()
     }
 
-    /// Returns the latest parked reads beyond [`MOST_PARKED`] that are read-ahead for certain: their thread has sent a later request.
+    /// Returns the latest parked reads beyond [`MOST_PARKED`] that are certainly read-ahead: their thread has sent a later request.
     fn surplus(&self) -> HashSet<u64> {
         let count: usize = self.images.values().map(|image| image.parked.len()).sum();
         if count <= MOST_PARKED {
@@ -274,7 +273,7 @@ impl Waiter {
         retries.failed(&self.read, [self.first_request, self.arrived], self.is_signalled(), now);
     }
 
-    /// Returns why it ends now. `dying` is present for a signalled reader.
+    /// Returns the reason to fail the read now, if any. `dying` is present for a signalled reader.
     fn end(&mut self, dying: Option<Option<bool>>, progress: Instant, now: Instant) -> Option<End> {
         if let Some(dying) = dying {
             let signalled = *self.signalled.get_or_insert(now);

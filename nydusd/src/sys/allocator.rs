@@ -1,4 +1,4 @@
-//! What the C library's allocator keeps for later, and buffers that bypass it.
+//! Tuning of glibc's malloc, and buffers that bypass it.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -7,32 +7,29 @@ use std::ptr::NonNull;
 
 use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
-/// Pools of free memory. One per thread, as the library would have it, is a buffer of every size in each of them.
+/// With glibc's default of an arena per thread, each arena would retain free buffers of every size.
 #[cfg(target_env = "gnu")]
 const ARENAS: libc::c_int = 2;
 
-/// Keeps the allocator from hoarding: chunks are fetched and decoded by dozens of threads, each once in a while.
-///
-/// To be called before there are other threads.
+/// Limits retained memory: dozens of threads each fetch and decode a chunk occasionally. Call before other threads exist.
 pub(crate) fn be_modest() {
-    // SAFETY: `mallopt` takes two integers and touches no memory of ours; no other thread allocates yet. What it
-    // refuses stays as it was.
+    // SAFETY: `mallopt` takes two integers, and no other thread allocates yet. On failure the setting is unchanged.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ARENAS);
     }
 }
 
-/// Gives free memory back to the kernel, also what lies amid memory in use. Allocations wait meanwhile.
+/// Returns free heap pages to the kernel, also those between allocations. Other allocations block meanwhile.
 pub(crate) fn give_back() {
-    // SAFETY: `malloc_trim` takes an integer and locks what it looks at.
+    // SAFETY: `malloc_trim` takes an integer and locks the arenas.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::malloc_trim(0);
     }
 }
 
-/// Zeroed bytes of which only the written pages take memory. The allocator would clear reused ones, and so touch all.
+/// Zeroed bytes of which only the written pages take memory. malloc would clear reused memory, and so touch all pages.
 #[derive(Debug)]
 pub(crate) struct Buffer(NonNull<[u8]>);
 
@@ -55,7 +52,7 @@ impl Buffer {
         Ok(Self(NonNull::slice_from_raw_parts(start.cast(), len)))
     }
 
-    /// Keeps pages from being swapped out once they are written, for the same reason as [`super::shared::Shared::pin`].
+    /// Locks pages in memory once they are written, for the same reason as [`super::shared::Shared::pin`].
     pub(crate) fn pin_written(&self) -> io::Result<()> {
         // SAFETY: the range is our mapping, and the call does not touch its bytes.
         let done = unsafe { libc::mlock2(self.as_ptr().cast(), self.len(), libc::MLOCK_ONFAULT as libc::c_uint) };

@@ -1,4 +1,4 @@
-//! Mounts that show files with other owners than they have (Linux 5.12).
+//! ID-mapped mounts (Linux 5.12).
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -12,12 +12,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-/// Mounts the directory `source` once more at `at`, read-only. Users and groups are mapped as the tables say, whose lines are those of
-/// `/proc/PID/uid_map`.
+/// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of `/proc/PID/uid_map`.
 pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
     let (source, at) = (text(source)?, text(at)?);
-    // SAFETY: the call reads the path, which outlives it, and returns a descriptor that is nobody else's.
+    // SAFETY: the call reads the path, which outlives it, and returns a new descriptor.
     let tree = unsafe {
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
         let tree = done(syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags))?;
@@ -30,7 +29,7 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
         userns_fd: u64::try_from(namespace.as_raw_fd()).map_err(io::Error::other)?,
     };
     let empty: &CStr = c"";
-    // SAFETY: the calls read the paths and the structure, of which they are told the size; all outlive them.
+    // SAFETY: the calls read the paths and the structure, whose size is passed; all outlive the calls.
     unsafe {
         let (from, size) = (tree.as_raw_fd(), size_of::<mount_attr>());
         done(syscall(libc::SYS_mount_setattr, from, empty.as_ptr(), libc::AT_EMPTY_PATH, &raw const attributes, size))?;
@@ -40,7 +39,7 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
     Ok(())
 }
 
-/// Returns a user namespace with these mappings, in which nobody lives.
+/// Returns a user namespace with these mappings and no processes.
 fn namespace(users: &str, groups: &str) -> io::Result<File> {
     let child = Inhabitant::new()?;
     let place = |name: &str| format!("/proc/{}/{name}", child.0);
@@ -49,15 +48,15 @@ fn namespace(users: &str, groups: &str) -> io::Result<File> {
     File::open(place("ns/user"))
 }
 
-/// A process that does nothing in a user namespace of its own: there is no other way to have one. It ends when dropped.
+/// An idle process in a new user namespace, which only a process can create. Killed when dropped.
 struct Inhabitant(Pid);
 
 impl Inhabitant {
     fn new() -> io::Result<Self> {
         let none: c_long = 0;
         let flags = c_long::from(libc::CLONE_NEWUSER | libc::SIGCHLD);
-        // SAFETY: without a stack of its own the new process goes on as after `fork`, with a copy of this thread alone. Locks that other
-        // threads held stay locked in it, so it makes system calls and nothing else.
+        // SAFETY: without a new stack, `clone` behaves like `fork` and copies only this thread. Locks of other threads stay locked in the
+        // child, so it makes only system calls.
         unsafe {
             let pid = done(syscall(libc::SYS_clone, flags, none, none, none, none))?;
             if pid == 0 {

@@ -1,4 +1,4 @@
-//! The kernel's side of a mount: attaching the device, detaching it, finding it in the mount table.
+//! Mounting and unmounting FUSE, and reading the mount table.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -10,20 +10,18 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{getgid, getuid};
 
-/// Pages that a request or a reply has at most: what the FUSE library tells the kernel when they meet.
+/// The maximum pages of a request or reply, which the FUSE library announces in its INIT reply.
 const PAGES: usize = 256;
 
-/// What the kernel may read at once, in bytes, however large its pages are: 1 MiB, and the header's page that the options of such mounts
-/// have always counted in.
+/// The `max_read` mount option for any page size: 1 MiB and, as upstream, one page for the header.
 const MOST_READ: usize = (1 << 20) + 4096;
 
-/// Returns the size in bytes of a buffer for requests and replies, with their headers, on a kernel with such pages. One with a smaller
-/// buffer gets no request at all.
+/// Returns the buffer size for requests and replies with their headers. The kernel rejects reads into a smaller buffer.
 pub(crate) fn buffer(page: usize) -> usize {
     (PAGES + 1) * page
 }
 
-/// Mounts a FUSE filesystem at `mountpoint` and returns its end of the connection.
+/// Mounts a FUSE filesystem at `mountpoint` and returns the device.
 pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
     let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
@@ -40,26 +38,25 @@ pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
     Ok(device)
 }
 
-/// Takes the mount out of the tree; it ends when the last user is gone.
+/// Unmounts lazily: the filesystem lives until its last user is gone.
 pub(crate) fn detach(mountpoint: &Path) -> io::Result<()> {
     Ok(umount2(mountpoint, MntFlags::MNT_DETACH)?)
 }
 
-/// What the mount table says of the uppermost mount at a place.
+/// The mount table's entry for the topmost mount at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mounted {
     /// `major:minor` of the filesystem.
     pub(crate) device: String,
-    /// Type of the filesystem.
     pub(crate) fstype: String,
 }
 
-/// Looks `mountpoint` up in the mount table, without touching the mount (a dead one would answer with an error).
+/// Looks `mountpoint` up in the mount table without accessing the mount, which fails if its server is dead.
 pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mounted>> {
     Ok(find(&std::fs::read("/proc/self/mountinfo")?, &resolved(mountpoint)))
 }
 
-/// The table has no symbolic links. What is mounted cannot be asked, but the way to it can.
+/// Resolves symbolic links, as the mount table does, without accessing the mount itself.
 fn resolved(mountpoint: &Path) -> PathBuf {
     let place = std::fs::read_link(mountpoint).map_or_else(
         |_| mountpoint.to_owned(),
@@ -85,15 +82,15 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     })
 }
 
-/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay keeps no mount
-/// busy, so only the tables tell.
+/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay does not keep a
+/// mount busy, so the mount tables must be read.
 pub(crate) fn is_below_an_overlay(mountpoint: &Path) -> io::Result<bool> {
     let mountpoint = resolved(mountpoint);
     if has_overlay_on(&std::fs::read("/proc/self/mountinfo")?, &mountpoint) {
         return Ok(true);
     }
     let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
-    // Entries that are no processes, and processes that have just ended, have no table.
+    // Entries that are not processes, and processes that have just exited, have no table.
     Ok(std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).any(|process| {
         std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace))
             && std::fs::read(process.join("mountinfo")).is_ok_and(|table| has_overlay_on(&table, &mountpoint))
@@ -104,7 +101,7 @@ fn has_overlay_on(table: &[u8], mountpoint: &Path) -> bool {
     let options = table.split(|&byte| byte == b'\n').filter_map(|line| line.rsplit(|&byte| byte == b' ').next());
     let options = options.flat_map(|options| options.split(|&byte| byte == b','));
     let lowers = options.filter_map(|option| option.strip_prefix(b"lowerdir=").or(option.strip_prefix(b"lowerdir+=")));
-    // containerd names many layers relative to the directory that they share.
+    // With many layers, containerd makes their paths relative to the common parent.
     let tails: Vec<&Path> =
         mountpoint.ancestors().skip(1).filter_map(|above| mountpoint.strip_prefix(above).ok()).collect();
     let mut lowers = lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape);
@@ -136,7 +133,7 @@ pub(crate) fn set_read_ahead(device: &str, kib: u32) -> io::Result<()> {
     std::fs::write(Path::new("/sys/class/bdi").join(device).join("read_ahead_kb"), kib.to_string())
 }
 
-/// Makes every request on the filesystem `device` (`major:minor`) fail at once, now and later.
+/// Aborts the FUSE connection of `device` (`major:minor`): all current and later requests fail.
 pub(crate) fn abort(device: &str) -> io::Result<()> {
     let minor = device.split(':').nth(1).unwrap_or(device);
     std::fs::write(Path::new("/sys/fs/fuse/connections").join(minor).join("abort"), "1")
@@ -179,7 +176,7 @@ mod tests {
         use fuse_backend_rs::abi::fuse_abi::{FUSE_MIN_READ_BUFFER, InHeader, OutHeader, WriteIn};
         assert_eq!(PAGES, usize::from(fuse_backend_rs::api::server::MAX_REQ_PAGES));
         for page in [4096, 16 << 10, 64 << 10] {
-            // The kernel's own rule, with the largest write that the library announces.
+            // The kernel's minimum, given the largest write that the library announces.
             let request = size_of::<InHeader>() + size_of::<WriteIn>() + PAGES * page;
             let reply = size_of::<OutHeader>() + MOST_READ.min(PAGES * page);
             let least = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);

@@ -1,6 +1,6 @@
-//! System calls that may wait for this daemon's own answers, made in a child process.
+//! System calls that may wait for this daemon's own replies, made in a child process.
 //!
-//! No signal ends such a wait. If nydusd were killed meanwhile, the waiting thread would keep it from exiting for ever: the connection
+//! No signal interrupts such a wait. If nydusd were killed meanwhile, the waiting thread would keep it from ever exiting: the connection
 //! would stay open, and the holder would start no successor.
 
 use std::ffi::{CStr, CString};
@@ -21,20 +21,20 @@ use nix::sys::stat::{Mode, fstat};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, read, write};
 
-/// Has the kernel ask for the attributes of `path`. Also for the birth time: the kernel has to learn that there is none.
+/// Makes the kernel cache the attributes of `path`, including the absence of a birth time.
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     apart(None, || {
         let (mask, mut found) = (libc::STATX_BASIC_STATS | libc::STATX_BTIME, std::mem::MaybeUninit::uninit());
-        // SAFETY: `path` ends with a zero, and `found` has room for the answer.
+        // SAFETY: `path` is NUL-terminated, and `found` has room for the result.
         let result =
             unsafe { libc::statx(libc::AT_FDCWD, path.as_ptr(), libc::AT_SYMLINK_NOFOLLOW, mask, found.as_mut_ptr()) };
         Errno::result(result).map(drop)
     })
 }
 
-/// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their directories, and
-/// not every kernel lets a kill end that wait.
+/// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their directories, and that wait is
+/// not killable on every kernel.
 pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
     if messages.is_empty() {
         return Ok(());
@@ -48,7 +48,7 @@ pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
     })
 }
 
-/// Runs `calls` in a child that has only the descriptor `keep`; on this thread if that fails. They must neither allocate nor lock.
+/// Runs `calls` in a child that has only the descriptor `keep`, or on this thread if that fails. `calls` must neither allocate nor lock.
 fn apart(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
     match in_child(keep, &calls) {
         Ok(WaitStatus::Exited(_, 0)) => Ok(()),
@@ -93,13 +93,13 @@ fn wait(child: Pid) -> io::Result<WaitStatus> {
     }
 }
 
-/// A child that opens paths, and keeps the last ones open. It ends after a second without work, so that the mount is not busy, and is
-/// started again when needed.
+/// A child that opens paths and keeps the latest ones open. It exits after an idle second, so that the mount is not busy, and is restarted
+/// on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Opener(Option<UnixStream>);
 
 impl Opener {
-    /// Returns the inode number of what was opened.
+    /// Opens `path` and returns its inode number.
     pub(crate) fn open(&mut self, path: &Path, deadline: Instant) -> io::Result<u64> {
         let path = CString::new(path.as_os_str().as_bytes())?;
         let ask = |mut child: UnixStream| {

@@ -1,9 +1,9 @@
-//! Parts of FUSE replies that safe code cannot make.
+//! Parts of FUSE replies that safe code cannot construct.
 
 use fuse_backend_rs::abi::fuse_abi::statvfs64;
 
-/// Returns an all-zero answer to `statfs`, to be filled in.
+/// Returns a zeroed `statfs` reply.
 pub(crate) fn empty_statvfs() -> statvfs64 {
-    // SAFETY: `statvfs64` is a C structure of integers, for which all bits zero is a value.
+    // SAFETY: `statvfs64` is a C structure of integers, so all zeros is a valid value.
     unsafe { std::mem::zeroed() }
 }

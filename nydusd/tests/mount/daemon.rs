@@ -1,4 +1,4 @@
-//! A daemon under test: the real program, with places of its own, ended and unmounted when dropped.
+//! Runs the nydusd binary in a temporary directory. Dropping it kills and unmounts it.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -9,19 +9,17 @@ use nix::unistd::Pid;
 use nydusd::api::Client;
 use serde_json::{Value, json};
 
-/// Returns whether FUSE mounts can be made here; says why not.
 pub(crate) fn can_mount() -> bool {
     able(nix::unistd::geteuid().is_root() && Path::new("/dev/fuse").exists(), "root and /dev/fuse")
 }
 
-/// Returns whether all `programs` (or files, by their full paths) are here; says what is not.
+/// Returns whether all `programs` are installed.
 pub(crate) fn has(programs: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
     programs.iter().all(|program| able(dirs.iter().any(|dir| dir.join(program).exists()), program))
 }
 
-/// Passes `able` on; says what is missing. In CI nothing may be missing: a skipped proof is none.
 #[expect(clippy::print_stdout, reason = "a skipped test says so")]
 fn able(able: bool, need: &str) -> bool {
     if !able {
@@ -31,10 +29,9 @@ fn able(able: bool, need: &str) -> bool {
     able
 }
 
-/// Half of a read's deadline: what ends within it has not waited for a source that is silent.
+/// Half the default read deadline: an operation that takes less has not waited for an unresponsive backend.
 pub(crate) const SOONER: Duration = Duration::from_secs(30);
 
-/// Waits for something to become true.
 pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let began = Instant::now();
     while !done() {
@@ -43,7 +40,7 @@ pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// The folder of one daemon: mountpoint, cache, socket, log.
+/// The directory of one daemon: mountpoint, cache, socket and log.
 pub(crate) struct Place(pub(crate) tempfile::TempDir);
 
 impl Place {
@@ -67,7 +64,7 @@ impl Place {
         std::fs::read_to_string(self.path("nydusd.log")).unwrap_or_default()
     }
 
-    /// Returns a version 1 document with this place's cache.
+    /// Returns a version 1 document that uses this directory's cache.
     pub(crate) fn config(&self, backend: Value) -> Value {
         json!({
             "device": {
@@ -83,7 +80,7 @@ impl Place {
         self.config(json!({"type": "localfs", "config": {"dir": dir}}))
     }
 
-    /// Starts a daemon with nothing but its places on the command line, and `more`.
+    /// Starts a daemon with the extra arguments `more`, and waits for its API.
     pub(crate) fn start(&self, more: &[&str]) -> Daemon<'_> {
         let daemon = self.spawn(more);
         wait_for("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok());
@@ -94,7 +91,7 @@ impl Place {
         self.spawn_as(Command::new(env!("CARGO_BIN_EXE_nydusd")), more)
     }
 
-    /// Returns a command for a daemon whose replies to the kernel (`writev`) are each held back for a second.
+    /// Returns a command for a daemon whose FUSE replies (`writev`) are each delayed by a second.
     pub(crate) fn slow_replies(&self) -> Command {
         let mut command = Command::new("strace");
         command.args([
@@ -112,12 +109,12 @@ impl Place {
         command
     }
 
-    /// Counts how often that daemon has begun a system call on the FUSE device.
+    /// Counts the calls of `name` that this daemon has started on the FUSE device.
     pub(crate) fn calls(&self, name: &str) -> usize {
         std::fs::read_to_string(self.path("calls")).unwrap_or_default().matches(&format!(" {name}(")).count()
     }
 
-    /// Starts a daemon by a command that ends in the program's path.
+    /// Starts a daemon through a command that ends in the binary's path.
     pub(crate) fn spawn_as(&self, mut command: Command, more: &[&str]) -> Daemon<'_> {
         let child = command
             .args(["fuse", "--mountpoint"])
@@ -139,7 +136,7 @@ impl Place {
         self.start_as(Command::new(env!("CARGO_BIN_EXE_nydusd")), bootstrap, config)
     }
 
-    /// The same, by a command that ends in the program's path.
+    /// The same, through a command that ends in the binary's path.
     pub(crate) fn start_as(&self, command: Command, bootstrap: &Path, config: &Value) -> Daemon<'_> {
         std::fs::write(self.path("config.json"), config.to_string()).unwrap();
         let (bootstrap, config) = (bootstrap.to_str().unwrap(), self.path("config.json"));
@@ -173,7 +170,6 @@ impl Daemon<'_> {
         kill(self.pid(), signal).unwrap();
     }
 
-    /// Waits for the end.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the end of nydusd", || {

@@ -26,7 +26,7 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Takes the pages of a file out of memory, so that the next reader asks whoever holds it.
+/// Evicts a file from the page cache.
 pub(crate) fn drop_pages(path: &Path) {
     let file = File::open(path).unwrap();
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();

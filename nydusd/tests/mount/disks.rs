@@ -1,4 +1,4 @@
-//! The cache's disk in trouble, under the real program: what a source can serve is read all the same, and no byte is wrong.
+//! Cache disk faults: reads still succeed from the backend, and never return wrong bytes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -16,10 +16,8 @@ use super::disk::{Tmpfs, drop_pages, drop_pages_below};
 use super::fixture::{describe, differences, file, manifest};
 use super::origin::{Mood, Origin};
 
-/// Tells a program another time than it is.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// A daemon's place and where its blobs come from.
 struct Bed {
     place: Place,
     origin: Origin,
@@ -42,14 +40,14 @@ impl Bed {
         self.place.start_as(command, &file("v6-none", "bootstrap"), &self.place.config(self.origin.backend()))
     }
 
-    /// Reads everything through the daemon, not from the kernel's memory, and compares.
+    /// Reads the whole image, bypassing the page cache, and compares it with the manifest.
     fn check(&self, when: &str) {
         drop_pages_below(&self.place.mnt());
         let found = differences(&describe(&self.place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
         assert_eq!(found, Vec::<String>::new(), "{when}\n{}", self.place.log());
     }
 
-    /// Returns the cache file whose name ends so.
+    /// Returns the cache file with this suffix.
     fn cache_file(&self, end: &str) -> PathBuf {
         let mut all = std::fs::read_dir(self.cache()).unwrap().map(|entry| entry.unwrap().path());
         all.find(|path| path.to_str().unwrap().ends_with(end)).unwrap()
@@ -59,7 +57,7 @@ impl Bed {
         self.cache_file(".blob.data")
     }
 
-    /// Takes the cache file out of memory, so that the disk itself is read.
+    /// Evicts the cache file from the page cache, so that the disk is read.
     fn drop_cache_pages(&self) {
         File::open(self.data()).unwrap().sync_all().unwrap();
         drop_pages(&self.data());
@@ -70,7 +68,7 @@ impl Bed {
         assert!(log.lines().any(|line| line.contains("WARN") && line.contains(what)), "no warning of {what:?}:\n{log}");
     }
 
-    /// All is served without the source.
+    /// As `check`, with the registry stalled.
     fn check_warm(&self, when: &str) {
         self.origin.set(Mood::Hold);
         self.check(when);
@@ -83,7 +81,7 @@ fn stop(mut daemon: Daemon<'_>) {
     assert_eq!(daemon.wait().code(), Some(0));
 }
 
-/// strace, which makes a system call fail in the daemon that it starts; the daemon is our own child.
+/// Runs nydusd under strace, which fails `calls`. With `-D` the daemon stays the test's direct child.
 fn failing(calls: &str, errno: &str) -> Command {
     let mut command = Command::new("strace");
     command.args(["-D", "-f", "-qqq", "--seccomp-bpf", "-o", "/dev/null", "-e"]).arg(format!("trace={calls}"));
@@ -152,7 +150,7 @@ fn what_could_not_be_synced_is_not_believed() {
     bed.check("without syncs");
     stop(daemon);
     bed.assert_warned("cannot sync cache file");
-    // As after a crash of the machine: one block never reached the disk, and the time stayed.
+    // Simulates a machine crash: one block never reached the disk, and the mtime is unchanged.
     let time = std::fs::metadata(bed.data()).unwrap().modified().unwrap();
     let data = File::options().write(true).open(bed.data()).unwrap();
     data.write_all_at(&[0; 4096], 0).unwrap();
@@ -175,7 +173,7 @@ fn a_disk_that_turns_read_only_in_the_middle_fails_no_read() {
     bed.check("read-only");
     bed.check("read-only, again");
     stop(daemon);
-    // Not even the files can be made anew.
+    // Now the cache files cannot even be recreated.
     let _daemon = bed.start();
     bed.check("read-only from the start");
 }
@@ -217,13 +215,13 @@ fn nothing_on_the_disk_is_mapped_into_memory() {
         .lines()
         .filter(|line| line.split_whitespace().nth(5).is_some_and(|path| path.starts_with('/')))
         .filter(|line| !line.ends_with(program.to_str().unwrap()) && !line.contains(".so"))
-        // A file without a name, which is sealed.
+        // A sealed memfd.
         .filter(|line| !line.contains("/memfd:nydusd-requests"))
         .collect();
     assert_eq!(strange, Vec::<&str>::new(), "a file that shrinks would kill the daemon with SIGBUS");
 }
 
-/// What may be done to the files of a cache; `data` and `map` are their paths.
+/// Damages the cache files at `data` and `map`.
 type Damage = fn(data: &Path, map: &Path);
 
 const DAMAGES: [(&str, Damage); 9] = [
@@ -264,7 +262,6 @@ fn whatever_is_done_to_the_files_of_a_running_daemon_or_between_two_gives_no_wro
     if !can_mount() {
         return;
     }
-    // Three beside each other.
     std::thread::scope(|scope| {
         for some in DAMAGES.chunks(3) {
             scope.spawn(|| some.iter().for_each(|(what, damage)| survives(what, *damage)));
@@ -300,7 +297,7 @@ fn a_clock_that_jumps_by_a_day_stops_nothing() {
     std::fs::write(&clock, "+0").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
     command.env("LD_PRELOAD", LIBRARY).env("FAKETIME_TIMESTAMP_FILE", &clock).env("FAKETIME_NO_CACHE", "1");
-    // A clock that is set moves neither the monotonic one nor the times of files.
+    // Setting the clock changes neither the monotonic clock nor file times.
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
     let daemon = bed.start_as(command);
     let files = super::large_files(&bed.place.mnt());

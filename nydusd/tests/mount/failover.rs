@@ -1,4 +1,4 @@
-//! A nydusd with a holder: readers do not notice that it dies.
+//! Failover and upgrades through the holder, unnoticed by readers.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
@@ -33,7 +33,7 @@ pub(crate) fn mount(daemon: &Daemon<'_>, mountpoint: &str, config: &serde_json::
     block_on(daemon.client().mount(mountpoint, &request)).unwrap();
 }
 
-/// Kills the nydusd that serves, and waits for the next one.
+/// Kills the current nydusd, and waits for its successor.
 pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
@@ -41,7 +41,7 @@ pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     pid
 }
 
-/// Ends a nydusd that this process did not start.
+/// Stops a successor, which is not a child of the test.
 pub(crate) fn end(place: &Place, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
@@ -72,7 +72,7 @@ fn readers_do_not_notice_that_nydusd_is_killed() {
             let (ended, rounds, expected) = (&ended, &rounds, &expected);
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
-                    // The kernel asks anew for what it has forgotten.
+                    // Forces new FUSE requests.
                     std::fs::write("/proc/sys/vm/drop_caches", "3").unwrap();
                     assert_eq!(differences(&describe(&at), expected, BUILT), Vec::<String>::new());
                     rounds.fetch_add(1, Ordering::Relaxed);
@@ -114,7 +114,7 @@ fn a_read_that_waits_is_answered_by_the_successor() {
     for (mut reader, path) in waiting.into_iter().zip(files) {
         assert!(reader.wait().unwrap().success(), "{path}");
     }
-    // One more image, and one less, through whoever serves.
+    // The successor accepts mounts and unmounts.
     block_on(first.client().mount("/2", &request)).unwrap();
     block_on(first.client().umount("/1")).unwrap();
     kill_and_wait(&holder);
@@ -186,7 +186,7 @@ fn a_holder_that_dies_is_replaced() {
     end(&place, &holder);
 }
 
-/// A supervisor as the replaced snapshotter has one: it keeps what a nydusd sends, and gives it to the next.
+/// Upstream's supervisor: it stores the state of one nydusd and passes it to the next.
 struct Supervisor<'a> {
     place: &'a Place,
     state: Vec<u8>,
@@ -202,7 +202,7 @@ impl Supervisor<'_> {
         UnixListener::bind(self.socket()).unwrap()
     }
 
-    /// Starts a nydusd with an API socket of its own.
+    /// Starts a nydusd with the API socket `api`.
     fn start(&self, api: &str, more: &[&str]) -> (Child, Client) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
         command.args(["fuse", "--id", "one", "--supervisor"]).arg(self.socket());
@@ -214,7 +214,7 @@ impl Supervisor<'_> {
         (child, client)
     }
 
-    /// Gets the state of a daemon.
+    /// Stores a daemon's state.
     fn fetch(&mut self, of: &Client) {
         let listener = self.listen();
         block_on(of.send_fd()).unwrap();
@@ -222,7 +222,7 @@ impl Supervisor<'_> {
         listener.accept().unwrap().0.read_to_end(&mut self.state).unwrap();
     }
 
-    /// Gives it to another one.
+    /// Passes the state to a new daemon.
     fn give(&self, to: &Client) {
         let listener = self.listen();
         std::thread::scope(|scope| {
@@ -250,12 +250,12 @@ fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
     let mut waiting = reader(&place.mnt().join("1/sizes/m3_5"));
     wait_for("a read that waits", || !block_on(client.inflight()).unwrap().is_empty());
 
-    // It dies, it is replaced, and it is replaced by one who takes over only after it has ended.
+    // The old daemon is killed, exits after the takeover call, or exits before it.
     for (number, way) in ["dies", "is replaced", "ends first"].into_iter().enumerate() {
         if way == "dies" {
             old.kill().unwrap();
             old.wait().unwrap();
-            // That snapshotter looks at the mount before it starts another one.
+            // Upstream's snapshotter stats the mount before it starts a successor.
             assert!(std::fs::symlink_metadata(place.mnt()).unwrap().is_dir());
         }
         let (new, next) = supervisor.start(&format!("api{}.sock", number + 1), &["--upgrade"]);
@@ -302,7 +302,7 @@ fn another_program_takes_over_if_it_can_and_else_nothing_changes() {
         assert!(error.to_string().contains(other), "{error}");
         assert_eq!(holder.status().unwrap(), before);
     }
-    // One that says that it can, and cannot: the last one serves again.
+    // A program that passes the probe and then fails is rolled back.
     let liar = place.path("liar");
     let layout = nydusd::failover::layout();
     std::fs::write(

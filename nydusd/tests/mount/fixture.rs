@@ -1,4 +1,4 @@
-//! Images made by the established builder, and what they must look like when mounted.
+//! Images made by upstream's builder, and the manifests of their expected contents.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use sha2::Digest;
 
-/// Unpacks the fixtures once per build folder and version of the archive.
+/// Unpacks the fixtures once per target directory and archive version.
 pub(crate) fn fixtures() -> &'static Path {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     DIR.get_or_init(|| {
@@ -22,7 +22,7 @@ pub(crate) fn fixtures() -> &'static Path {
             let mut zstd = zstd::Decoder::new(File::open(archive).unwrap()).unwrap();
             zstd.window_log_max(27).unwrap();
             tar::Archive::new(zstd).unpack(fresh.path()).unwrap();
-            // Another test program may have been faster; its folder is as good.
+            // Another test binary may have won the race, with the same contents.
             let _ = std::fs::rename(fresh.path(), &dir);
         }
         dir
@@ -115,7 +115,7 @@ pub(crate) fn describe(root: &Path) -> BTreeMap<String, Value> {
     rows
 }
 
-/// Compares a tree with a manifest and returns what differs, but for the `known` differences (`key` or `key:/path`).
+/// Returns the differences between a tree and a manifest, except the `known` ones (`key` or `key:/path`).
 pub(crate) fn differences(
     got: &BTreeMap<String, Value>,
     want: &BTreeMap<String, Value>,
@@ -149,7 +149,6 @@ pub(crate) fn differences(
             }
         }
     }
-    // More would hide the first.
     found.truncate(20);
     found
 }

@@ -9,7 +9,7 @@ use super::daemon::{Place, can_mount};
 use super::failover::mount;
 use super::fixture::file;
 
-/// An overlay on an image, as a container has it.
+/// An overlay on an image, as in a container.
 pub(crate) struct Overlay(pub(crate) PathBuf);
 
 impl Overlay {
@@ -50,11 +50,11 @@ fn a_handle_keeps_the_number_of_a_copy_and_never_resolves_into_another_mount() {
     drop(overlay);
     std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
     let overlay = Overlay::on(&place, &place.mnt().join("1"), "on");
-    // The second use checks what the first has found.
+    // The second use revalidates the dentry.
     assert_eq!([overlay.number("sizes/m1"), overlay.number("sizes/m1")], [before; 2]);
     drop(overlay);
 
-    // The stored handle names the same node of the next daemon, which may be of any image.
+    // The stored handle now matches a node of the next daemon, which may belong to any image.
     drop(daemon);
     std::fs::remove_file(place.path("api.sock")).unwrap();
     let (overlay, _daemon) = start();

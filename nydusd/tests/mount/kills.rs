@@ -1,4 +1,4 @@
-//! Readers and daemons that are killed: nobody waits for the dead, and nothing wrong is left.
+//! Killed readers and daemons: nothing hangs, and no corrupt state remains.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Child;
@@ -14,19 +14,19 @@ use super::origin::{Mood, Origin};
 use super::readers::{How, reader};
 use super::{BUILT, block_on, over};
 
-/// Starts a reader of each kind, each on a file of its own that nobody has read, and waits until all of them wait.
+/// Starts a reader of each kind on its own cold file, and waits until all block.
 fn blocked(place: &Place, origin: &Origin) -> Vec<(How, Child)> {
     origin.set(Mood::Hold);
     let files = ["sizes/m3_5", "sizes/m1plus1", "modes/suid", "sizes/random300k", "hard/big1"];
     let readers: Vec<(How, Child)> =
         How::ALL.into_iter().zip(files).map(|(how, path)| (how, how.read(&place.mnt().join(path)))).collect();
     for (how, reader) in &readers {
-        // `cat` and the others are in the kernel, in a page that does not come.
+        // The kernel stack shows whether a reader waits for a page.
         let told = |name| std::fs::read_to_string(format!("/proc/{}/{name}", reader.id())).unwrap_or_default();
         wait_for(&format!("{how:?} to wait"), || {
             let stack = told("stack");
             let waits = stack.contains("folio") || stack.contains("fuse");
-            // It opens the file first, and may wait there, too.
+            // The mmap reader may also block earlier, in `open`.
             waits && (*how != How::Map || told("maps").contains(place.mnt().to_str().unwrap()))
         });
     }
@@ -48,7 +48,7 @@ fn a_killed_reader_dies_while_its_source_is_silent_however_it_waits() {
         assert!(began.elapsed() < SOONER, "{how:?}: {:?}", began.elapsed());
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{how:?} did not wait");
     }
-    // Nobody waits for what the dead had claimed.
+    // The killed readers leave no chunks claimed.
     origin.set(Mood::Serve);
     let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
     assert_eq!(found, Vec::<String>::new());
@@ -94,7 +94,7 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
     std::fs::write(place.path("config.json"), config.to_string()).unwrap();
     let (bootstrap, config) = (file("v6-none", "bootstrap"), place.path("config.json"));
     let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
-    // From before the mount to behind the prefetch; every third daemon is ending by itself when it dies.
+    // The kills range from before the mount to after prefetch; every third daemon is already shutting down.
     for round in 0..18u64 {
         let mut daemon = place.spawn(&arguments);
         let mut readers = Vec::new();
@@ -120,7 +120,7 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
             reader.wait().unwrap();
         }
         assert!(began.elapsed() < SOONER, "round {round}: {:?}", began.elapsed());
-        // The next daemon takes the dead mount away by itself; the last one is found empty.
+        // The next daemon detaches the stale mount.
     }
     let mut daemon = place.start(&arguments);
     let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
@@ -162,7 +162,7 @@ fn an_image_is_unmounted_with_reads_under_way() {
     block_on(daemon.client().umount("/1")).unwrap();
     assert!(began.elapsed() < SOONER, "unmount: {:?}", began.elapsed());
     assert!(!place.mnt().join("1").exists());
-    // Mounted anew while the old reader still waits, and killed without a trace.
+    // Mount again while the old reader still waits, then kill that reader.
     block_on(daemon.client().mount("/1", &request)).unwrap();
     waiting.kill().unwrap();
     waiting.wait().unwrap();

@@ -1,4 +1,4 @@
-//! What one start reads is fetched for the next one before anybody asks.
+//! Startup prefetch, from recorded profiles and from the image's prefetch table.
 
 use nix::sys::signal::Signal;
 use nydusd::api::types::PrefetchMetrics;
@@ -36,7 +36,7 @@ fn the_next_start_finds_on_its_way_what_the_last_one_read() {
     daemon.wait();
     drop(daemon);
 
-    // The image was removed and comes again: only the profile is left.
+    // Simulates removing and pulling the image again: only the profile remains.
     for entry in std::fs::read_dir(place.path("cache")).unwrap() {
         let path = entry.unwrap().path();
         if path != profiles {

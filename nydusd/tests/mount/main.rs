@@ -1,6 +1,4 @@
-//! The real program on the real kernel: images mounted, read, blocked, corrupted, and taken away under their readers.
-//!
-//! These tests need root and `/dev/fuse`, and say so where they are skipped.
+//! Tests of the nydusd binary with real FUSE mounts. They need root and `/dev/fuse`.
 
 mod daemon;
 mod disk;
@@ -32,7 +30,7 @@ use nydusd::api::types::DaemonState;
 use origin::{Mood, Origin};
 use readers::reader;
 
-/// What directory builds of `base` show differently from their source (fixtures' README).
+/// Known differences between directory builds of `base` and their source; see the fixtures' README.
 const BUILT: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
 
 /// The same for builds from a tar.
@@ -42,7 +40,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Mounts a variant from the command line and returns what differs.
+/// Mounts an image from the command line and returns its differences from a manifest.
 fn mount_and_compare(bootstrap: &Path, blobs: &Path, want: &str, known: &[&str]) -> Vec<String> {
     let place = Place::new();
     let mut daemon = place.start_with(bootstrap, &place.localfs(blobs));
@@ -101,7 +99,7 @@ fn merged_images_and_images_inside_their_blob_are_mounted() {
     if !can_mount() {
         return;
     }
-    // The two layers' blobs in one folder, as a registry would hold them.
+    // Both layers' blobs in one directory, as in a registry.
     let blobs = tempfile::tempdir().unwrap();
     for layer in ["layer1", "layer2"] {
         for blob in std::fs::read_dir(file("merge6", layer).join("blobs")).unwrap() {
@@ -125,7 +123,7 @@ fn images_of_every_kind_are_mounted() {
     if !can_mount() {
         return;
     }
-    // Some refer to blobs of others: all in one folder.
+    // Some variants refer to blobs of others, so all go into one directory.
     let blobs = tempfile::tempdir().unwrap();
     let variants = [
         ("chunk-dict", "out/chunk-dict/mount.jsonl", &["mtime:/", "mtime_nsec:/"][..]),
@@ -191,7 +189,7 @@ fn one_daemon_serves_many_images_and_gives_them_back() {
     assert!(block_on(client.fs_metrics(Some("/1"))).unwrap().data_read > 10_000_000);
     assert!(block_on(client.cache_metrics(Some("/1"))).unwrap().whole_hits > 0);
 
-    // An open file outlives its image only as an error, never as somebody else's bytes.
+    // An open file of an unmounted image may fail, but never shows another image's bytes.
     let open = File::open(place.mnt().join("1/hl-in-root")).unwrap();
     block_on(client.umount("/1")).unwrap();
     assert!(block_on(client.umount("/1")).unwrap_err().not_mounted());
@@ -226,7 +224,7 @@ fn what_is_wrong_with_an_image_is_said_at_the_start() {
         assert!(error.contains(name) && error.starts_with("Error: "), "{error}");
         assert!(!place.path("api.sock").exists());
     }
-    // A truncated bootstrap is either refused or gives errors, and never ends the daemon.
+    // A truncated bootstrap is rejected or causes errors, and never crashes the daemon.
     let daemon = place.start(&[]);
     let request = MountRequest::rafs(place.path("cut").to_str().unwrap(), config.to_string());
     if block_on(daemon.client().mount("/cut", &request)).is_ok() {
@@ -240,7 +238,7 @@ fn over<'a>(place: &'a Place, origin: &Origin) -> daemon::Daemon<'a> {
     place.start_with(&file("v6-none", "bootstrap"), &place.config(origin.backend()))
 }
 
-/// Returns regular files of some size, largest first.
+/// Returns the regular files above 4 KiB, largest first.
 fn large_files(root: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for (path, row) in manifest("manifest-base.jsonl") {
@@ -289,11 +287,11 @@ fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
     let (cold, warm) = (&files[0], &files[files.len() - 1]);
     let wanted = std::fs::read(warm).unwrap();
     origin.set(Mood::Hold);
-    // More readers than the daemon has threads to begin with.
+    // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
     wait_for("a request that is held", || origin.held() > 0);
     wait_for("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty());
-    // Directly from the daemon, not from the page cache.
+    // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
     nix::fcntl::posix_fadvise(&direct, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
     let mut got = vec![0; wanted.len()];
@@ -302,11 +300,11 @@ fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
     assert!(std::fs::read_dir(place.mnt()).unwrap().count() > 10);
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 
-    // A killed reader does not wait for the source.
+    // A killed reader does not wait for the backend.
     let mut victim = blocked.swap_remove(0);
     victim.kill().unwrap();
     wait_for("the end of a killed reader", || victim.try_wait().unwrap().is_some());
-    // All that was done while the others waited.
+    // The other readers were blocked all along.
     assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", place.log());
 
     origin.set(Mood::Serve);
@@ -363,7 +361,7 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
     let blob = blobs.path().join(source.file_name());
     let good = std::fs::read(source.path()).unwrap();
     let place = Place::new();
-    // Where the largest file lies in the uncompressed blob.
+    // Find the largest file in the uncompressed blob.
     let mut bad = good.clone();
     let daemon_place = Place::new();
     let (path, at) = {
@@ -387,7 +385,7 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
         .unwrap_or_else(|| panic!("{log}"));
     assert!(line.contains(source.file_name().to_str().unwrap()) && line.contains("chunk"), "{line}");
     assert!(!block_on(daemon.client().events()).unwrap().errors.is_empty());
-    // The rest is readable meanwhile.
+    // Other files stay readable.
     let mut others = 0;
     for other in large_files(&place.mnt()).iter().filter(|other| **other != victim) {
         others += usize::from(std::fs::read(other).is_ok());

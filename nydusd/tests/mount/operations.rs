@@ -1,4 +1,4 @@
-//! What operators do to a nydusd: SIGTERM, removing its files, and a loose umask.
+//! Operator actions: SIGTERM, removed files, and a loose umask.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
@@ -60,7 +60,7 @@ fn a_successor_needs_neither_log_nor_sockets_nor_cache_nor_ca_file() {
         std::fs::remove_file(place.path(name)).unwrap();
     }
     wait_for("the holder's socket", || holder.status().is_ok());
-    // Things of the wrong kind, which cannot be made again.
+    // Entries of the wrong type, so that the daemon cannot recreate them.
     std::fs::remove_file(place.path("nydusd.log")).unwrap();
     std::fs::create_dir(place.path("nydusd.log")).unwrap();
     std::fs::remove_dir_all(place.path("cache")).unwrap();

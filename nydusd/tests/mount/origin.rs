@@ -1,4 +1,4 @@
-//! A registry of one repository that can hold its answers back, or give wrong ones.
+//! A registry with one repository that can stall or corrupt its responses.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,14 +14,13 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-/// What the registry does with requests for blobs.
+/// How the registry handles blob requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mood {
-    /// Answers.
     Serve,
-    /// Answers later, if at all.
+    /// Stalls until the behavior changes.
     Hold,
-    /// Answers with one bit flipped in each byte.
+    /// Flips one bit in each byte.
     Flip,
 }
 
@@ -34,7 +33,7 @@ struct Inner {
     lengths: Arc<Mutex<Vec<usize>>>,
 }
 
-/// A registry on a port of its own; it goes with its runtime.
+/// A registry on a free local port. It stops when dropped.
 pub(crate) struct Origin {
     runtime: Option<Runtime>,
     mood: watch::Sender<Mood>,
@@ -52,7 +51,7 @@ impl Origin {
         origin
     }
 
-    /// Goes down: connections break, new ones are refused.
+    /// Closes all connections and refuses new ones.
     pub(crate) fn fall(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
@@ -60,7 +59,7 @@ impl Origin {
         self.inner.held.store(0, Ordering::SeqCst);
     }
 
-    /// Comes up (again), at the same address.
+    /// Starts listening, at the same address after a stop.
     pub(crate) fn rise(&mut self) {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind(&self.address)).unwrap();
@@ -78,12 +77,12 @@ impl Origin {
         self.inner.requests.load(Ordering::SeqCst)
     }
 
-    /// The bytes of each answer so far.
+    /// Returns the body length of each response so far.
     pub(crate) fn lengths(&self) -> Vec<usize> {
         self.inner.lengths.lock().unwrap().clone()
     }
 
-    /// How many answers are being held back, without those to the one byte with which a mount warms up.
+    /// Returns the number of stalled requests, without a mount's one-byte warm-up.
     pub(crate) fn held(&self) -> usize {
         self.inner.held.load(Ordering::SeqCst)
     }

@@ -1,4 +1,4 @@
-//! The source goes away and comes back; nobody restarts the daemon.
+//! Backend outages, and recovery without a restart of the daemon.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -116,13 +116,13 @@ fn a_cold_read_waits_for_its_deadline_to_the_end_and_no_longer_and_then_it_is_ei
         let took = began.elapsed();
         assert!(!status.success(), "{how:?}: nobody could give the bytes");
         let whole = deadline / 2 * requests;
-        // Nobody is asked in the last tenth of a second; and without this deadline it would be 60 s.
+        // No request starts in the last 100 ms. The default deadline would be 60 s.
         let within = whole - Duration::from_millis(100) * requests..SOONER;
         assert!(within.contains(&took), "{how:?}, down: {down}: {took:?} instead of {whole:?}\n{}", place.log());
     };
     std::thread::scope(|scope| {
         for down in [false, true] {
-            // One request of the kernel has half of it. A direct read is one; where its read-ahead failed, the kernel asks again.
+            // One FUSE request gets half the deadline. A direct read is one request; a failed read-ahead is retried once.
             for (how, requests) in [(How::Direct, 1), (How::Read, 2)] {
                 scope.spawn(move || check(how, requests, down));
             }
@@ -147,7 +147,7 @@ fn a_source_that_goes_and_comes_in_the_middle_of_reads_fails_none_of_them() {
         std::thread::sleep(Duration::from_millis(150));
     }
     assert_eq!(reading.join().unwrap(), Vec::<String>::new(), "{}", place.log());
-    // What was asked for while it was down is asked for again, not remembered as missing.
+    // A name that does not exist is still ENOENT.
     let error = std::fs::read(place.mnt().join("no such file")).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }

@@ -1,18 +1,17 @@
-//! Programs that read a file, in processes of their own, since they may have to be killed.
+//! Readers that run as separate processes, so that they can be killed.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// A way to wait for a page of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum How {
-    /// `read()`, and what the kernel reads ahead of it.
+    /// `read()`, with the kernel's read-ahead.
     Read,
     /// A page fault.
     Map,
     /// The kernel reads the file to execute it.
     Exec,
-    /// `read()` past the kernel's memory.
+    /// `read()` with `O_DIRECT`.
     Direct,
     /// From file to pipe inside the kernel.
     Splice,
@@ -21,7 +20,7 @@ pub(crate) enum How {
 impl How {
     pub(crate) const ALL: [Self; 5] = [Self::Read, Self::Map, Self::Exec, Self::Direct, Self::Splice];
 
-    /// Starts a program that reads `path` so.
+    /// Starts a process that reads `path` in this way.
     pub(crate) fn read(self, path: &Path) -> Child {
         let python = |script: &str| {
             let mut command = Command::new("python3");
@@ -57,7 +56,6 @@ impl How {
     }
 }
 
-/// Starts a program that reads a file.
 pub(crate) fn reader(path: &Path) -> Child {
     How::Read.read(path)
 }

@@ -1,4 +1,4 @@
-//! Signals to readers that wait: only one that ends the reader ends its read.
+//! Signals to blocked readers: only a fatal one ends the read.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -28,7 +28,7 @@ fn timed(way: &str, path: &Path) -> Child {
     Command::new("python3").args(["-c", TIMED, way]).arg(path).spawn().unwrap()
 }
 
-/// Starts such a reader, and waits until it has a signal that it cannot take while it reads.
+/// Starts such a reader, and waits until it is blocked with a signal pending.
 fn signalled(way: &str, path: &Path) -> Child {
     let reader = timed(way, path);
     wait_for("a signalled read", || {

@@ -1,4 +1,4 @@
-//! More reads wait than nydusd has threads: other requests are answered, and a successor loses none.
+//! More blocked reads than threads: other requests are still answered, and a successor loses none.
 
 use std::fs::File;
 use std::path::Path;
@@ -17,10 +17,10 @@ use super::{BUILT, block_on};
 
 const FILES: [&str; 3] = ["sizes/m3_5", "sizes/m1", "sizes/m1plus1"];
 
-/// Has the kernel read files ahead, with one request for each page; returns the number of requests.
+/// Triggers read-ahead with one request per page; returns the number of requests.
 fn preload(image: &Path) -> usize {
     let mut requests = 0;
-    // All are opened first: a nydusd of layout 1 answers no lookup afterwards.
+    // Open all files first: a nydusd of layout 1 answers no lookup afterwards.
     for file in FILES.map(|name| File::open(image.join(name)).unwrap()) {
         for at in (0..file.metadata().unwrap().len().cast_signed()).step_by(4096) {
             posix_fadvise(&file, at, 4096, PosixFadviseAdvice::POSIX_FADV_WILLNEED).unwrap();
@@ -60,7 +60,7 @@ fn thousands_of_waiting_reads_stall_no_other_and_outlive_nydusd() {
         super::disk::drop_pages(&place.mnt().join("2/hl-in-root"));
         assert_eq!(std::fs::read(place.mnt().join("2/hl-in-root")).unwrap(), cached);
         assert_whole(&place.mnt().join("other"));
-        // None of them had to end for that.
+        // All reads are still waiting.
         wait_for_reads(&first, waiting);
         kill_and_wait(&holder);
     }
@@ -104,7 +104,7 @@ fn an_upgrade_from_layout_1_and_its_rollback_lose_no_request() {
     first.wait();
     end(&place, &holder);
 
-    // It would take the file handles of a new connection for damage.
+    // The released nydusd cannot handle the file handles of a new connection.
     let mut second = held(&place, &[]);
     assert!(holder.upgrade(Path::new(&released)).unwrap_err().to_string().contains("cannot take over"));
     kill(Pid::from_raw(holder.status().unwrap().pid.unwrap()), Signal::SIGTERM).unwrap();
@@ -123,7 +123,7 @@ fn waiting_threads_take_little_memory_and_give_it_back() {
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
     };
-    // The second flood meets the memory that the first has freed.
+    // The second round reuses the memory that the first has freed.
     for name in ["1", "2"] {
         let mut config = place.config(origin.backend());
         config["amplify_io"] = 0.into();

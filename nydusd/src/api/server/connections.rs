@@ -1,7 +1,6 @@
-//! Connections to the API socket: how many there are, and how long each may take.
+//! Limits on the number and the duration of API connections.
 //!
-//! Whoever may open the socket may be slow, broken, or gone without a word; each such client holds a connection, and that is
-//! all it may hold, for a while. When all are taken the next clients wait in the kernel's queue.
+//! A slow or broken client holds one connection for a limited time. At the limit, new clients wait in the listen queue.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,19 +19,19 @@ use tokio_util::task::TaskTracker;
 use super::answer;
 use crate::daemon::Daemon;
 
-/// Connections at once (the limit of the program we replace).
+/// Upstream's limit.
 const MOST: usize = 256;
 
-/// How long the head of a request may take, and how long a connection may wait for the next one.
+/// Also the idle timeout between requests.
 const HEAD: Duration = Duration::from_secs(5);
 
-/// How long a connection may live: who does not read its answers is cut off. No call takes nearly as long.
+/// Disconnects clients that do not read their responses. No call takes nearly as long.
 const LIFE: Duration = Duration::from_secs(60);
 
-/// How long to wait when no more files can be opened.
+/// The delay after `accept` fails, usually for lack of descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves connections until `stop` fires, and then those that are under way to the end of their calls.
+/// Accepts connections until `stop` fires, then finishes the calls in progress.
 pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: CancellationToken) {
     let turns = Arc::new(Semaphore::new(MOST));
     let tasks = TaskTracker::new();
@@ -66,7 +65,6 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
     tasks.wait().await;
 }
 
-/// Serves one connection.
 async fn converse(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let daemon = daemon.clone();

@@ -1,4 +1,4 @@
-//! The calls that only look: counters, superblocks, and the values that can change while mounted.
+//! Handlers for metrics, superblocks and runtime settings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use crate::api::types::{BackendMetrics, CacheMetrics, PrefetchMetrics};
 use crate::daemon::Daemon;
 use crate::instance::Instance;
 
-/// What a request of each latency class took at most, in milliseconds.
+/// Upper bounds of the latency buckets, in milliseconds.
 const BOUNDS: [u64; 8] = [1, 20, 50, 100, 500, 1_000, 2_000, 5_000];
 
-/// Finds the one image that is meant: by `id`, or the only one there is.
+/// Finds the image that matches `key` or, if the request has no id, the only image.
 fn one(daemon: &Daemon, kind: &str, key: impl Fn(&Instance) -> bool, id: bool) -> Result<Arc<Instance>, Refusal> {
     let all = daemon.namespace().all();
     let found = match (id, all.as_slice()) {
@@ -65,7 +65,7 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refus
     let counted = instance.route().counters().snapshot();
     let mut by_size = [0; 8];
     for (sizes, bound) in counted.latency_sizes.iter().zip(BOUNDS) {
-        // Only the classes are kept, not each time: their upper bounds stand for it.
+        // Only buckets are recorded, so each request counts with its bucket's upper bound.
         by_size.iter_mut().zip(sizes).for_each(|(sum, count)| *sum += count * bound);
     }
     Answer::json(&BackendMetrics {
@@ -82,7 +82,7 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refus
 
 pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
     let by_id = |instance: &Instance| {
-        // Upstream's key is the id of the configuration; a snapshotter may ask with the mountpoint as well.
+        // Upstream's key is the configuration's id; a snapshotter may also use the mountpoint.
         Some(instance.spec().config.id.as_str()) == id || Some(instance.mountpoint()) == id
     };
     let instance = one(daemon, "BlobcacheMetrics", by_id, id.is_some())?;
@@ -151,13 +151,11 @@ pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Answer, Re
     }))
 }
 
-/// Returns the values that can change while mounted.
 pub(super) fn config(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
     let values = daemon.dynamic(id);
     Answer::json(&values)
 }
 
-/// Changes values while mounted.
 pub(super) fn set_config(
     daemon: &Daemon,
     id: Option<&str>,

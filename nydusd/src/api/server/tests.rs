@@ -149,7 +149,7 @@ fn queries_are_decoded() {
     assert_eq!(query("a=%zz%4")["a"], "%zz%4");
 }
 
-/// A served socket, below a folder that goes with it.
+/// Serves the API in a temporary directory.
 fn served() -> (tempfile::TempDir, PathBuf, Api) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("api.sock");
@@ -157,10 +157,10 @@ fn served() -> (tempfile::TempDir, PathBuf, Api) {
     (dir, path, api)
 }
 
-/// Sends `bytes` and returns what is answered until the connection ends.
+/// Sends `bytes` and returns all that is received until the connection closes.
 async fn send(path: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(path).await.unwrap();
-    // The daemon may have heard enough before it has heard all.
+    // The server may close the connection before it has read everything.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer).await;
@@ -176,7 +176,7 @@ async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_
         b"GET /api/v1/daemon HTTP/1.1\r\nHost: x\r\nX-Slow: ",
         b"POST /api/v1/mount?mountpoint=/m HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{",
     ];
-    // More than there may be connections: the last ones wait for the first to be cut off.
+    // More than the connection limit: the last clients wait until the first ones time out.
     let slow: Vec<_> = (0..300)
         .map(|at| {
             let path = path.clone();

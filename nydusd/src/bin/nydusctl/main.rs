@@ -1,4 +1,4 @@
-//! `nydusctl`: asks a running daemon, and tells it what to do.
+//! `nydusctl`: queries and controls nydusd and nydus-p2p.
 
 mod swarm;
 mod trace;
@@ -116,7 +116,7 @@ enum Category {
 }
 
 impl Cli {
-    /// The daemon's socket: whatever asks a daemon cannot do without.
+    /// Returns `--sock`, which all commands but `swarm` require.
     fn socket(&self) -> Result<&Path, clap::Error> {
         let missing = "the following required arguments were not provided:\n  --sock <PATH>";
         self.sock.as_deref().ok_or_else(|| Cli::command().error(ErrorKind::MissingRequiredArgument, missing))
@@ -188,7 +188,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
 }
 
-/// Replaces a daemon, and returns once the other program serves.
+/// Replaces the daemon, and returns once the new program serves.
 async fn upgrade(client: &Client, program: &Path) -> anyhow::Result<()> {
     let program = program.canonicalize().with_context(|| format!("could not use {}", program.display()))?;
     let holder = HolderClient::of(client.socket());
@@ -198,7 +198,7 @@ async fn upgrade(client: &Client, program: &Path) -> anyhow::Result<()> {
     say(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
 }
 
-/// Prints, and ends quietly if nobody reads.
+/// Prints a line. Exits quietly on a broken pipe.
 fn say(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
@@ -240,7 +240,7 @@ async fn metrics(client: &Client, category: Category, id: &str, raw: bool) -> an
     })
 }
 
-/// The caches of the program we replace are known by the id of the configuration, ours by the mountpoint as well.
+/// Upstream identifies a cache only by the configuration's id; Shoal also accepts the mountpoint.
 async fn cache_metrics(client: &Client, mountpoint: &str) -> Result<CacheMetrics, ClientError> {
     match client.cache_metrics(Some(mountpoint)).await {
         Err(ClientError::Refused { .. }) => {
@@ -252,7 +252,7 @@ async fn cache_metrics(client: &Client, mountpoint: &str) -> Result<CacheMetrics
     }
 }
 
-/// Returns the mountpoint that is meant: `id`, or the only one there is.
+/// Returns `id`, or the only mountpoint.
 async fn the_one(client: &Client, id: Option<String>) -> anyhow::Result<String> {
     match id {
         Some(id) => Ok(id),

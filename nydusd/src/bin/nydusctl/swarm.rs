@@ -1,4 +1,4 @@
-//! `nydusctl swarm`: what a node's nydus-p2p tells about its swarm, and what it is told to do.
+//! `nydusctl swarm`: inspects the cluster through a node's nydus-p2p, and deletes blobs.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,12 +16,10 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-/// How long an answer may take.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Bytes of an answer at most.
+/// In bytes.
 const MOST: usize = 64 << 20;
 
-/// What is to be done.
 #[derive(Debug, Subcommand)]
 pub(crate) enum What {
     /// Show this node's peer ID, state, traffic and problems
@@ -40,7 +38,7 @@ pub(crate) enum What {
     },
 }
 
-/// Does it, with the nydus-p2p at `address` or at the socket, and returns what is to be printed.
+/// Runs a subcommand and returns its output.
 pub(crate) async fn run(address: &str, what: &What, raw: bool) -> anyhow::Result<String> {
     let path = match what {
         What::Status => "/swarm/status",
@@ -74,7 +72,7 @@ async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
             socket.display()
         )
     })?;
-    // The first release of nydus-p2p does not count.
+    // The first release of nydus-p2p returns an empty body.
     let delivery = if told.is_empty() { None } else { Some(read(&told)?) };
     Ok(deleting(digest, delivery))
 }
@@ -101,7 +99,7 @@ async fn ask(
     host: &str,
 ) -> anyhow::Result<Bytes> {
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // It ends with the answer, or with this program.
+    // The task ends with the response, or with the process.
     tokio::spawn(connection);
     let request = Request::builder().method(method).uri(path).header("host", host).body(Empty::<Bytes>::new())?;
     let answer = sender.send_request(request).await?;

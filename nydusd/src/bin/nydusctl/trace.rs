@@ -1,4 +1,4 @@
-//! `nydusctl trace`: what readers wait for while containers start.
+//! `nydusctl trace`: what reads wait for while containers start.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -9,7 +9,6 @@ use clap::Args;
 use nydusd::api::Client;
 use serde_json::Value;
 
-/// How long to record, and where to.
 #[derive(Debug, Args)]
 pub(super) struct Recording {
     /// Duration of the trace [default: until Ctrl-C]
@@ -20,7 +19,7 @@ pub(super) struct Recording {
     output: Option<PathBuf>,
 }
 
-/// Records, and returns a table of what readers waited for (with `raw`, what the daemon sent).
+/// Records a trace and returns a table of wait times or, with `raw`, the daemon's response.
 pub(super) async fn run(client: &Client, recording: &Recording, raw: bool) -> anyhow::Result<String> {
     client.record_trace(true).await.context("cannot start a trace in this nydusd")?;
     let interrupted = tokio::signal::ctrl_c();

@@ -1,4 +1,4 @@
-//! Directories, entry by entry: of images, and of the pseudo tree above them.
+//! Directory listings of images and of the pseudo tree.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -13,7 +13,7 @@ use crate::fuse::namespace::Node;
 use crate::metrics::Op;
 
 impl Filesystem {
-    /// Lists a directory from `from` on; `add` returns whether there was room.
+    /// Lists a directory from offset `from`; `add` returns whether the entry fit.
     pub(super) fn list(
         &self,
         op: Op,
@@ -65,7 +65,7 @@ impl Filesystem {
     }
 }
 
-/// Returns the type in a directory entry: the upper bits of the mode, as `d_type` has them.
+/// Returns the `d_type`: the upper bits of the mode.
 fn directory_type(kind: Kind) -> u32 {
     kind.mode() >> 12
 }

@@ -1,7 +1,7 @@
-//! The bytes of files: from the cache file into the reply, or from their source.
+//! File reads.
 //!
-//! A read whose bytes are all in the cache file is answered from there by the thread that took the request. Otherwise that thread
-//! fetches them, if the caller lets it wait. A fetch runs to its end whatever becomes of the reader.
+//! The thread that took the request copies cached bytes into the reply, and fetches missing ones if it is allowed to wait. A fetch
+//! completes even if its reader is gone.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -16,12 +16,12 @@ use crate::instance::Instance;
 use crate::metrics::Op;
 use crate::reader::BlobReader;
 
-/// Neighbouring chunks of one blob, which can be fetched together.
+/// A contiguous range of one blob, which can be fetched together.
 type Run<'a> = (&'a BlobReader, Range<u64>);
 
 impl Filesystem {
-    /// Fills `buffer` with the bytes of a read, and returns their number. Before it waits it asks `may_wait`, with the image's deadline
-    /// and whether all bytes are on this disk; it returns none if the answer is no.
+    /// Fills `buffer` and returns the number of bytes. Before it blocks, it calls `may_wait` with the image's deadline and whether all
+    /// bytes are on the local disk, and returns `None` if that is denied.
     pub(in crate::fuse) fn read_into(
         &self,
         read: &Read,
@@ -53,7 +53,7 @@ impl Filesystem {
         Some(result)
     }
 
-    /// Returns whether a read can be answered without a source, if only with an error.
+    /// Returns whether a read can complete, or fail, without the backend.
     pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
         let table = self.namespace.table();
         let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return true };
@@ -89,7 +89,7 @@ fn are_local(runs: &[Run<'_>]) -> bool {
     runs.iter().all(|(blob, plain)| blob.is_local(plain))
 }
 
-/// Returns where the bytes of `range` are that the file has.
+/// Maps a range of a file, clipped to its size, to ranges of blobs.
 fn runs(instance: &Instance, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
     let end = range.end.min(instance.bootstrap().attr(ino)?.size);
     let (mut runs, mut at) = (Vec::<Run<'_>>::new(), range.start);

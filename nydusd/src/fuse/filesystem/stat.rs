@@ -1,4 +1,4 @@
-//! What the kernel is told of an inode.
+//! Inode attributes for the kernel.
 
 use fuse_backend_rs::abi::fuse_abi::{self as abi, stat64};
 use nydus_rafs::{Attr, Kind};
@@ -7,11 +7,10 @@ use crate::backend_source::BACKEND_SOURCE;
 use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::Shown;
 
-/// Describes an inode of an image.
 pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 {
     let (uid, gid) = (attr.uid.unwrap_or(instance.owner().0), attr.gid.unwrap_or(instance.owner().1));
     let (uid, gid) = instance.owners.map_or((uid, gid), |owners| (owners.user(uid), owners.group(gid)));
-    // The image knows one time; all three are shown as that, as an unpacked layer would nearly have it.
+    // An image stores only mtime. It also stands for atime and ctime, much as in an unpacked layer.
     let seconds = attr.mtime.cast_unsigned();
     abi::Attr {
         ino: instance.identity.number(node),
@@ -34,15 +33,14 @@ pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 
     .into()
 }
 
-/// Returns the sectors that a file takes on ext4 and XFS: whole blocks, and none for a link that fits into its inode.
+/// Returns the sectors that a file takes on ext4 and XFS: whole blocks, and none for an inline symlink.
 fn blocks(attr: &Attr) -> u64 {
     const INLINE_LINK: u64 = 60;
     if attr.kind == Kind::Symlink && attr.size < INLINE_LINK { 0 } else { attr.size.div_ceil(4096) * 8 }
 }
 
-/// Describes a directory of the pseudo tree.
 pub(super) fn pseudo_stat(number: u64) -> stat64 {
-    // The root hides the mode of the snapshotter's `mnt/`. Containers never pass through it: overlayfs holds the images below it.
+    // The root hides the mode of the snapshotter's `mnt/`. Containers never traverse it: overlayfs holds the images' roots directly.
     let private = number == USERNS.0 || number == ROOT.0 && std::env::var_os(BACKEND_SOURCE).is_some();
     let permissions = if private { 0o700 } else { 0o755 };
     abi::Attr {

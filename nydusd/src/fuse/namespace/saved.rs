@@ -1,4 +1,4 @@
-//! The tree as text: a successor shows the kernel the same nodes under the same numbers.
+//! The serialized tree, from which a successor restores the same node ids. The JSON keys are part of the failover layout.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -15,10 +15,10 @@ use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
 use crate::instance::{Instance, Recipe};
 
-/// Values that were changed while mounted, by mountpoint.
+/// Runtime settings, by mountpoint.
 pub(crate) type Values = BTreeMap<String, BTreeMap<String, String>>;
 
-/// All that a successor has to know of what is mounted.
+/// The mount state for a successor.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Saved {
     pub(crate) mode: Mode,
@@ -31,13 +31,13 @@ pub(crate) struct Saved {
     identities: BTreeMap<u16, Identity>,
     #[serde(default)]
     handles: bool,
-    /// Names that the kernel may know wrongly, and their directories.
+    /// Pending invalidations, as parent and name.
     revoking: Vec<(u64, String)>,
     pub(crate) values: Values,
     /// The contents of CA files, by path.
     #[serde(default)]
     pub(crate) certificates: BTreeMap<String, String>,
-    /// What the snapshotter has said, by mountpoint.
+    /// The snapshotter's responses, by mountpoint.
     #[serde(default)]
     pub(crate) answers: BTreeMap<String, Answers>,
 }
@@ -50,14 +50,13 @@ struct Directory {
     mount: Option<u16>,
 }
 
-/// An image, and its number.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Image {
     mount: u16,
     recipe: Arc<RawValue>,
 }
 
-/// An image with other owners, which are told by its name.
+/// The name encodes the ID mapping.
 #[derive(Debug, Serialize, Deserialize)]
 struct OtherOwners {
     mount: u16,
@@ -70,19 +69,17 @@ impl Image {
         MountIndex(self.mount)
     }
 
-    /// Returns how it was mounted.
     pub(crate) fn recipe(&self) -> serde_json::Result<Recipe> {
         serde_json::from_str(self.recipe.get())
     }
 }
 
-/// The names are those of mountpoints, which are text.
+/// Lossless: the names come from mountpoints, which are UTF-8.
 fn text(name: &OsStr) -> String {
     name.to_string_lossy().into_owned()
 }
 
 impl Saved {
-    /// Describes a tree.
     pub(crate) fn of(
         table: &Table,
         mode: Mode,
@@ -118,7 +115,7 @@ impl Saved {
         })
     }
 
-    /// Makes this the tree of `namespace`, with the images that could be opened.
+    /// Installs this tree in `namespace`, with the images that were reopened.
     pub(crate) fn restore(self, namespace: &Namespace, mounts: HashMap<MountIndex, Arc<Instance>>) {
         let mut nodes: HashMap<u64, Pseudo> = HashMap::new();
         for directory in &self.directories {
@@ -131,7 +128,7 @@ impl Saved {
             nodes.insert(directory.node, pseudo);
         }
         for Directory { node, parent, name, .. } in self.directories {
-            // The root is its own parent, and two directories are not listed in it.
+            // The root is its own parent, and two of its directories are unlisted.
             let listed = node != parent && ![super::USERNS, super::EMPTY].contains(&NodeId(node));
             if let Some(parent) = nodes.get_mut(&parent).filter(|_| listed) {
                 parent.children.insert(name.into(), node);

@@ -1,4 +1,4 @@
-//! The thread that ends waiting reads: those of dying readers, and those whose deadline has passed.
+//! The thread that ends waiting reads whose reader is dying or whose deadline has passed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -11,13 +11,12 @@ use crate::fuse::signals::{is_dying, sleeps_dying};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, End, Read, Step};
 
-/// How often waiting reads are looked at.
+/// Between checks of the waiting reads.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Between two log lines about reads that were given up.
+/// Between warnings about failed reads.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whether the watcher has to be woken.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Watcher {
     #[default]
@@ -26,7 +25,7 @@ pub(super) enum Watcher {
 }
 
 impl Shared {
-    /// Decides about a read that has to wait, and has it watched.
+    /// Decides whether a read may block its thread, and registers it with the watcher.
     pub(super) fn admit(&self, read: Read, slot: &Arc<Slot>, deadline: Duration, local: bool) -> Admission {
         let (waiting, watcher) = &mut *lock(&self.waiting);
         if std::mem::take(watcher) == Watcher::Asleep {
@@ -60,7 +59,7 @@ impl Shared {
         }
     }
 
-    /// Returns for each read whose reader has a signal whether it dies.
+    /// Returns, for each read whose reader has a signal, whether the reader is dying.
     fn dying(&self) -> HashMap<u64, Option<bool>> {
         let state = lock(&self.waiting);
         let (signalled, mut overdue) = (state.0.signalled(), state.0.overdue(Instant::now()));
@@ -71,7 +70,7 @@ impl Shared {
         signalled.chain(overdue.iter().map(|read| (read.unique, Some(true)))).collect()
     }
 
-    /// Sleeps while no read waits; returns whether the connection lives.
+    /// Sleeps while no read waits; returns whether the connection is still open.
     fn wait_for_reads(&self) -> bool {
         let mut state = lock(&self.waiting);
         if !state.0.prune(Instant::now()) && !*self.ended.borrow() {

@@ -1,8 +1,7 @@
-//! The threads that serve a connection.
+//! The FUSE threads.
 //!
-//! They read the device and block in it; the kernel wakes one per request. The pool begins with a few and grows when the last idle one
-//! takes a request; surplus threads end when they fall idle. Each reads into a slot of shared memory, and takes another when its read
-//! is parked there.
+//! They block on the device, and the kernel wakes one per request. The pool grows when the last idle thread takes a request; surplus
+//! threads exit when they become idle. Each reads into a slot of shared memory, and takes a new slot when its read is parked.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -29,46 +28,43 @@ use crate::fuse::waiting::{Admission, Read, Waiter};
 use crate::sys::allocator::{Buffer, give_back};
 use crate::sys::shared::REQUEST;
 
-/// Threads at most.
 const MOST_THREADS: usize = 1024;
 
-/// Idle threads that are kept beyond the configured number, so that a changing load does not start and end threads all
-/// the time. Each may hold a megabyte of reply buffer.
+/// Idle threads kept beyond the configured number, to avoid churn under changing load. Each may hold 1 MiB of reply buffer.
 const SPARE_THREADS: usize = 4;
 
-/// After a load that took so many threads, the memory that their fetches have freed goes back to the kernel.
+/// After a load that needed this many threads, the heap is trimmed.
 const FLOOD: usize = 128;
 
-/// The bit by which the kernel marks the number of an interruption.
+/// Set by the kernel in the id of an interrupt request.
 const INTERRUPT_BIT: u64 = 1;
 
 /// A request that was read earlier, and needs a thread.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// A dead server left it.
+    /// Left by a dead server.
     Inherited(Unanswered),
-    /// It was parked, and its turn has come.
+    /// A parked read that may now fetch.
     Resumed(Waiter),
 }
 
-/// What is left to do with a slot.
 #[derive(PartialEq, Eq)]
 enum Outcome {
     Answered,
-    /// The slot belongs to the parked read.
+    /// The parked read now owns the slot.
     Parked,
 }
 
 struct Worker {
     shared: Arc<Shared>,
     server: Server<Filesystem>,
-    /// Takes what of a request does not fit its slot.
+    /// Receives the part of a request that does not fit its slot.
     rest: Buffer,
     reply: Buffer,
 }
 
 impl Shared {
-    /// Starts a thread, unless there are enough.
+    /// Starts a thread, unless the pool is full.
     pub(super) fn spawn(self: &Arc<Self>) {
         let threads = self.threads.fetch_add(1, Ordering::Relaxed);
         if threads >= FLOOD {
@@ -85,20 +81,19 @@ impl Shared {
         self.threads.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Answers a request with bytes or an error.
     pub(super) fn reply(&self, unique: u64, result: Result<&[u8], Errno>) {
         let (body, error) = result.map_or_else(|errno| (&[][..], -(errno as i32)), |body| (body, 0));
         let mut header = [0; size_of::<OutHeader>()];
         header[..4].copy_from_slice(&((size_of::<OutHeader>() + body.len()) as u32).to_ne_bytes());
         header[4..8].copy_from_slice(&error.to_ne_bytes());
         header[8..].copy_from_slice(&unique.to_ne_bytes());
-        // The kernel refuses answers to requests that are over.
+        // The kernel rejects replies to requests that have ended.
         if let Err(error) = writev(&self.device, &[IoSlice::new(&header), IoSlice::new(body)]) {
             tracing::trace!(%error, unique, "kernel rejected a FUSE reply");
         }
     }
 
-    /// Frees the slot of a request that was answered, and that no thread reads into.
+    /// Frees the slot of an answered request. No thread may be reading into it.
     pub(super) fn release(&self, slot: &Arc<Slot>, unique: u64) {
         slot.end(unique);
         self.slots.remove(slot);
@@ -124,7 +119,7 @@ impl Worker {
                 continue;
             }
             if shared.idle.fetch_add(1, Ordering::AcqRel) >= shared.options.threads + SPARE_THREADS {
-                // Others wait already; this one was needed for a moment only.
+                // Enough threads are idle.
                 shared.idle.fetch_sub(1, Ordering::AcqRel);
                 break;
             }
@@ -140,7 +135,7 @@ impl Worker {
             let last = shared.idle.fetch_sub(1, Ordering::AcqRel) == 1;
             let len = match result {
                 Ok(len) => len,
-                // Interrupted before it was read, or a signal, or nothing after all.
+                // The request was interrupted before it was read, a signal arrived, or the wakeup was spurious.
                 Err(Errno::ENOENT | Errno::EINTR | Errno::EAGAIN) => continue,
                 Err(error) => {
                     if error != Errno::ENODEV {
@@ -190,16 +185,16 @@ impl Worker {
         }
     }
 
-    /// Answers a request of `len` bytes, of which `request` has the first.
+    /// Handles a request of `len` bytes, whose start is in `request`.
     fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, inherited: bool) -> Outcome {
         let Some(header) = header(&request[..len.min(REQUEST)]) else { return Outcome::Answered };
         if header.opcode == Opcode::Interrupt as u32 {
             if interrupted_by(request).is_some_and(|unique| !self.shared.slots.interrupt(unique)) {
-                // Either answered meanwhile, and the kernel drops this, or read by a thread that has not begun yet.
+                // Either the request was answered, and the kernel ignores this, or its thread has not registered it yet.
                 self.shared.reply(header.unique | INTERRUPT_BIT, Err(AGAIN));
             }
         } else if len > REQUEST {
-            // Many inodes to forget, or something to write.
+            // Only batch forgets and writes are this long.
             if !takes_no_reply(header.opcode) {
                 self.shared.reply(header.unique, Err(READ_ONLY));
             }
@@ -215,7 +210,7 @@ impl Worker {
         Outcome::Answered
     }
 
-    /// Answers a read or parks it in `slot`; without one it was admitted before.
+    /// Answers a read or parks it in `slot`. `None` means that it was admitted earlier.
     fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, inherited: bool) -> Outcome {
         let shared = &self.shared;
         let mut admission = slot.is_none().then_some(Admission::Fetch);
@@ -225,7 +220,7 @@ impl Worker {
             }
             let waits = admission == Some(Admission::Fetch);
             if waits && inherited {
-                // For the other inherited requests.
+                // Another thread takes the remaining inherited requests.
                 shared.spawn();
             }
             waits
@@ -234,7 +229,7 @@ impl Worker {
         let result = match result {
             Ok(None) if admission == Some(Admission::Parked) => return Outcome::Parked,
             Ok(Some(result)) => result.map_err(|error| error.errno()),
-            // Refused, or a panic, which its hook has logged.
+            // Refused, or a panic, which the panic hook has logged.
             Ok(None) | Err(_) => Err(FAILED),
         };
         if admission == Some(Admission::Fetch) {
@@ -245,9 +240,9 @@ impl Worker {
         Outcome::Answered
     }
 
-    /// Answers any other request.
+    /// Handles any request other than a read.
     fn serve(&mut self, header: &InHeader, request: &mut [u8]) {
-        // The caller must get an answer, whatever happens here.
+        // The caller must get a reply even after a panic.
         let served = catch_unwind(AssertUnwindSafe(|| {
             let reader = Reader::<()>::from_fuse_buffer(FuseBuf::new(request));
             let writer = FuseDevWriter::<()>::new(self.shared.device.as_raw_fd(), &mut self.reply);
@@ -260,7 +255,7 @@ impl Worker {
         }));
         match served {
             Ok(Ok(_)) => {}
-            // A reader that was killed takes no answer: the kernel says so here.
+            // The kernel rejects the reply if the reader was killed.
             Ok(Err(error)) => tracing::debug!(?error, opcode = header.opcode, "kernel rejected a FUSE reply"),
             Err(_) => {
                 tracing::error!(opcode = header.opcode, node = header.nodeid, "FUSE request handler panicked");
@@ -270,7 +265,7 @@ impl Worker {
     }
 }
 
-/// Returns the bytes of a field (in native byte order, as the kernel writes them).
+/// Returns the bytes of a field, which the kernel writes in native byte order.
 fn field<const N: usize>(request: &[u8], at: usize) -> Option<[u8; N]> {
     request.get(at..)?.first_chunk().copied()
 }
@@ -286,7 +281,7 @@ fn header(request: &[u8]) -> Option<InHeader> {
     })
 }
 
-/// Reads `struct fuse_read_in`, which begins with handle, offset and size.
+/// Parses `struct fuse_read_in`, which begins with handle, offset and size.
 fn as_read(header: &InHeader, request: &[u8]) -> Option<Read> {
     let body = request.get(size_of::<InHeader>()..).filter(|_| header.opcode == Opcode::Read as u32)?;
     Some(Read {

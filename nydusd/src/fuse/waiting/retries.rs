@@ -1,7 +1,7 @@
-//! Reads that failed just now, so that the kernel's repeats of them come to an end.
+//! Tracks recently failed reads, to bound the kernel's retries.
 //!
-//! A page fault whose read fails is tried once more, and ends with SIGBUS only if no signal is pending in between. Otherwise it begins
-//! anew, so a program with a timer would repeat it for ever.
+//! A page fault whose read fails is retried once, and raises SIGBUS only if no signal is pending in between. Otherwise it starts over, so a
+//! program with a timer would retry endlessly.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use super::Read;
 use crate::fuse::NodeId;
 
-/// A request that comes so soon after a failure repeats it. Refusals last as long.
+/// A request within this time after a failure is a retry. Refusals last as long.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Failures are remembered for each MiB of a file: the usual chunk.
+/// Failures are tracked per MiB of a file, the usual chunk size.
 const CHUNK_BITS: u32 = 20;
 
-/// Failures of one chunk that follow each other.
+/// Consecutive failures of one chunk.
 #[derive(Debug)]
 struct Series {
     first_request: Instant,
@@ -24,18 +24,16 @@ struct Series {
     refuses: bool,
 }
 
-/// The series that go on.
 #[derive(Debug, Default)]
 pub(super) struct Retries(HashMap<(NodeId, u64), Series>);
 
-/// What a new read has to do with earlier ones.
+/// How a new read relates to earlier failures.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Repeat {
-    /// It is the first.
     No,
-    /// It repeats a request of this time.
+    /// It retries a request that arrived at this time.
     Since(Instant),
-    /// It fails without a wait.
+    /// It fails at once.
     Refused,
 }
 
@@ -56,7 +54,7 @@ impl Retries {
         }
     }
 
-    /// Notes the failure of a read that came at `arrived`, in a series that began at `first_request`.
+    /// Records the failure of a read, in a series that began at `first_request`.
     pub(super) fn failed(
         &mut self,
         read: &Read,
@@ -72,7 +70,7 @@ impl Retries {
         }
     }
 
-    /// Forgets the series that have ended; returns whether any is left.
+    /// Drops expired series; returns whether any is left.
     pub(super) fn prune(&mut self, now: Instant) -> bool {
         self.0.retain(|_, series| now < series.last_failure + WINDOW);
         !self.0.is_empty()

@@ -5,7 +5,7 @@ use crate::fuse::slot::Slots;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Reads with a clock of their own.
+/// [`Waiting`] with a manual clock.
 struct Bench {
     waiting: Waiting,
     slots: Slots,
@@ -33,7 +33,7 @@ impl Bench {
         entered.filter(|(_, admission)| *admission == Admission::Fetch).map(|(read, _)| read).collect()
     }
 
-    /// Lets time pass; returns the reads that end.
+    /// Advances the clock; returns the reads that fail.
     fn after(&mut self, time: Duration, dying: Option<bool>) -> Vec<(u64, End)> {
         self.now += time;
         let dying = self.waiting.signalled().iter().map(|read| (read.unique, dying)).collect();
