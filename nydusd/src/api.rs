@@ -2,8 +2,9 @@
 
 pub mod address;
 pub mod client;
-pub mod server;
 pub mod types;
 
+#[deprecated(note = "use `nydusd::server`")]
+pub use crate::server;
 pub use client::{Client, ClientError};
 pub use types::{DaemonInfo, DaemonState, ErrorBody, FsType, MountRequest};

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 mod document;
 mod extensions;
 mod registry;
-mod shapes;
+mod schema;
 pub mod template;
 
 pub use extensions::Extensions;

@@ -48,3 +48,8 @@ pub fn clear(mountpoint: &Path) {
         }
     }
 }
+
+/// Recreates the directory of a socket or a log file, which an operator may have removed.
+pub fn restore_directory(file: &Path) -> std::io::Result<()> {
+    nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
+}

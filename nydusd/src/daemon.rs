@@ -28,9 +28,9 @@ use crate::reader::Store;
 
 mod mounts;
 mod reopen;
-mod succession;
+mod takeover;
 
-pub use succession::Termination;
+pub use takeover::Termination;
 
 /// How long shutdown waits for reads in progress. The whole shutdown stays below 5 s.
 const PATIENCE: Duration = Duration::from_secs(2);

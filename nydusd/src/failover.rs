@@ -12,8 +12,6 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::daemon::{Daemon, DaemonError};
-
 mod client;
 mod holder;
 mod link;
@@ -99,17 +97,12 @@ fn outlive_the_holder() {
 
 /// The FUSE connection and request memory of a dead nydusd.
 #[derive(Debug)]
-pub struct Inherited(Inheritance);
+pub struct Inherited(pub(crate) Inheritance);
 
 impl Inherited {
     /// Receives the state from the holder. Fails if this process was not started by one.
     pub fn receive() -> io::Result<Self> {
         Inheritance::receive().map(Self)
-    }
-
-    /// Makes `daemon` serve this state, and blocks until it does. Fails if the state cannot be read.
-    pub fn take_over(self, daemon: &Daemon, apisock: Option<&Path>) -> Result<(), DaemonError> {
-        daemon.succeed(self.0, apisock.map(holder_socket))
     }
 }
 
@@ -125,11 +118,6 @@ fn be_named(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
         tracing::debug!(%error, "cannot set the process name");
     }
-}
-
-/// Recreates the directory of a socket or a log file, which an operator may have removed.
-pub fn restore_directory(file: &Path) -> io::Result<()> {
-    nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
 }
 
 fn broken(why: impl Into<String>) -> io::Error {

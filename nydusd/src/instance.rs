@@ -22,12 +22,12 @@ use crate::metrics::FsCounters;
 use crate::prefetch::Image;
 use crate::reader::{BlobReader, Options, Store};
 
-pub(crate) use recipe::Recipe;
+pub(crate) use saved::Recipe;
 
 mod attributes;
 mod bootstrap;
 mod paths;
-mod recipe;
+mod saved;
 
 /// A failed mount. The messages begin like upstream's, which tools may match.
 #[derive(Debug, thiserror::Error)]

@@ -26,6 +26,7 @@ pub mod log;
 pub mod metrics;
 mod prefetch;
 pub mod reader;
+pub mod server;
 mod sys;
 mod trace;
 

@@ -23,7 +23,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::clock::Moment;
-use crate::failover::restore_directory;
+use crate::crashed::restore_directory;
 
 const KEPT: usize = 10;
 

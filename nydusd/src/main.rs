@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use nydus_registry::BackendKind;
 use nydus_registry::{input, text};
-use nydusd::api::server;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
 use nydusd::cli::{self, Asked, Invocation};
 use nydusd::config;
@@ -15,7 +14,7 @@ use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
 use nydusd::instance::Spec;
-use nydusd::{crashed, limits, log};
+use nydusd::{crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {
@@ -84,7 +83,7 @@ fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelContr
     let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
     let opened = match (global.log_file.as_deref(), role) {
         (Some(file), Role::Successor) => {
-            failover::restore_directory(file).and_then(|()| open(Some(file))).or_else(|error| {
+            crashed::restore_directory(file).and_then(|()| open(Some(file))).or_else(|error| {
                 open(None).inspect(
                     |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
                 )
@@ -174,9 +173,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     }
     let api = match &global.apisock {
         Some(path) if matches!(role, Role::Successor) => {
-            let api = failover::restore_directory(path)
-                .map_err(Into::into)
-                .and_then(|()| server::serve(path, daemon.clone()));
+            let api =
+                crashed::restore_directory(path).map_err(Into::into).and_then(|()| server::serve(path, daemon.clone()));
             api.inspect_err(|error| tracing::error!("serving containers without the API: {}", text::report(&**error)))
                 .ok()
         }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::registry;
-use super::shapes::{FileCache, V1, V2};
+use super::schema::{FileCache, V1, V2};
 use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs};
 
 /// In bytes.

@@ -22,8 +22,9 @@ use nydus_registry::private;
 use super::client::{HolderStatus, Question, Takeover};
 use super::message::{FromHolder, ToHolder, pair, receive, send};
 use super::program::Program;
-use super::{SUCCESSOR, VARIABLE, broken, restore_directory};
+use super::{SUCCESSOR, VARIABLE, broken};
 use crate::api::address::Address;
+use crate::crashed::restore_directory;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
 

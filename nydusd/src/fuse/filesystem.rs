@@ -14,13 +14,13 @@ use fuse_backend_rs::api::filesystem::{
     Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader,
 };
 use nydus_rafs::Ino;
-use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::errno::{FsError, UNKNOWN_IOCTL, of_attribute};
 use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
 use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
+pub use super::namespace::Mode;
 use super::namespace::{Namespace, Node, Shown, Table};
 use super::owners;
 use crate::instance::Instance;
@@ -35,15 +35,6 @@ use stat::{pseudo_stat, stat_of};
 
 /// Upstream's timeout for replies that never expire.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
-
-/// Whether a session serves one image or many.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
-    /// One image, mounted before the session starts and for its whole life.
-    Single,
-    /// Images are mounted and unmounted at runtime.
-    Shared,
-}
 
 #[derive(Debug, Clone)]
 pub(super) struct Filesystem {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use nydus_rafs::Ino;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::identity::{EMPTY_DIRECTORY, Identity};
@@ -19,6 +20,15 @@ use super::owners::{self, Owners};
 use crate::instance::Instance;
 
 pub(crate) mod saved;
+
+/// Whether a session serves one image or many.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// One image, mounted before the session starts and for its whole life.
+    Single,
+    /// Images are mounted and unmounted at runtime.
+    Shared,
+}
 
 /// A rejected change of the tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

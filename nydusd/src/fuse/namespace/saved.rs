@@ -7,10 +7,9 @@ use std::sync::{Arc, PoisonError};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{Changed, MountIndex, Namespace, Pseudo, Table, View};
+use super::{Changed, Mode, MountIndex, Namespace, Pseudo, Table, View};
 use crate::backend_source::Answers;
 use crate::fuse::NodeId;
-use crate::fuse::filesystem::Mode;
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
 use crate::instance::{Instance, Recipe};

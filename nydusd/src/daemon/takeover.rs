@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session, lock};
 use crate::api::types::DaemonState;
-use crate::failover::{HolderClient, holder_socket, supervisor};
+use crate::failover::{HolderClient, Inherited, holder_socket, supervisor};
 use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
 use crate::sys::mount;
@@ -27,6 +27,13 @@ pub enum Termination {
     Ignore,
 }
 
+impl Inherited {
+    /// Makes `daemon` serve this state, and blocks until it does. Fails if the state cannot be read.
+    pub fn take_over(self, daemon: &Daemon, apisock: Option<&Path>) -> Result<(), DaemonError> {
+        daemon.succeed(self.0, apisock.map(holder_socket))
+    }
+}
+
 impl Daemon {
     /// Starts the holder, without which readers get errors when this daemon dies. Fails if there is no session.
     pub fn provide_for_death(&self, apisock: Option<&Path>) -> io::Result<()> {
@@ -42,7 +49,7 @@ impl Daemon {
     }
 
     /// Takes over from a dead daemon: INIT to RUNNING. Fails if its state cannot be read. Images that cannot be opened are retried.
-    pub(crate) fn succeed(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
+    fn succeed(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
         let failed = |source| DaemonError::Kernel { mountpoint: mountpoint.clone(), source };

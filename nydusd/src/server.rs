@@ -21,8 +21,8 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::address::Address;
-use super::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
+use crate::api::address::Address;
+use crate::api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use crate::daemon::{Daemon, DaemonError, Ending};
 use crate::fuse::namespace::TreeError;
 use crate::trace::TRACE;
