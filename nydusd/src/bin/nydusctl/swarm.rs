@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http1::handshake;
 use hyper::{Method, Request, StatusCode};
@@ -20,8 +20,17 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// In bytes.
 const MOST: usize = 64 << 20;
 
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Metrics address of nydus-p2p (`metrics_listen`)
+    #[arg(long, global = true, value_name = "ADDRESS", default_value = "127.0.0.1:4002")]
+    address: String,
+    #[command(subcommand)]
+    what: What,
+}
+
 #[derive(Debug, Subcommand)]
-pub(crate) enum What {
+enum What {
     /// Show this node's peer ID, state, traffic and problems
     Status,
     /// List the nodes of the cluster
@@ -39,7 +48,7 @@ pub(crate) enum What {
 }
 
 /// Runs a subcommand and returns its output.
-pub(crate) async fn run(address: &str, what: &What, raw: bool) -> anyhow::Result<String> {
+pub(super) async fn run(Options { address, what }: &Options, raw: bool) -> anyhow::Result<String> {
     let path = match what {
         What::Status => "/swarm/status",
         What::Peers => "/swarm/peers",

@@ -10,7 +10,7 @@ use nydusd::api::Client;
 use serde_json::Value;
 
 #[derive(Debug, Args)]
-pub(super) struct Recording {
+pub(super) struct Options {
     /// Duration of the trace [default: until Ctrl-C]
     #[arg(short, long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
@@ -20,10 +20,10 @@ pub(super) struct Recording {
 }
 
 /// Records a trace and returns a table of wait times or, with `raw`, the daemon's response.
-pub(super) async fn run(client: &Client, recording: &Recording, raw: bool) -> anyhow::Result<String> {
+pub(super) async fn run(client: &Client, options: &Options, raw: bool) -> anyhow::Result<String> {
     client.record_trace(true).await.context("cannot start a trace in this nydusd")?;
     let interrupted = tokio::signal::ctrl_c();
-    match recording.seconds {
+    match options.seconds {
         Some(seconds) => tokio::select! {
             () = tokio::time::sleep(Duration::from_secs(seconds)) => {}
             done = interrupted => done?,
@@ -32,7 +32,7 @@ pub(super) async fn run(client: &Client, recording: &Recording, raw: bool) -> an
     }
     client.record_trace(false).await?;
     let report = client.trace().await?;
-    if let Some(path) = &recording.output {
+    if let Some(path) = &options.output {
         std::fs::write(path, serde_json::to_vec(&report)?)
             .with_context(|| format!("could not write {}", path.display()))?;
     }

@@ -1,0 +1,22 @@
+//! `nydusctl set`: changes a setting of the daemon.
+
+use clap::{Args, ValueEnum};
+use nydusd::api::Client;
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// What to change
+    #[arg(value_name = "KIND")]
+    kind: Kind,
+    /// The new value: trace, debug, info, warn, error
+    value: String,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Kind {
+    LogLevel,
+}
+
+pub(super) async fn run(client: &Client, Options { kind: Kind::LogLevel, value }: Options) -> anyhow::Result<()> {
+    Ok(client.set_log_level(&value).await?)
+}
