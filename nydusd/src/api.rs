@@ -4,7 +4,6 @@ pub mod address;
 pub mod client;
 pub mod types;
 
-#[deprecated(note = "use `nydusd::server`")]
-pub use crate::server;
+pub use crate::compat::api::*;
 pub use client::{Client, ClientError};
 pub use types::{DaemonInfo, DaemonState, ErrorBody, FsType, MountRequest};

@@ -26,9 +26,9 @@ use crate::api::client::{Client, ClientError, with_query};
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
 /// The snapshotter may have to run a credential helper that calls a cloud service.
-const LIMIT: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The snapshotter endpoint that returns the current backend section of each image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl std::str::FromStr for BackendSource {
 
 /// An entry of the list of alternatives.
 #[derive(Deserialize)]
-struct Listed {
+struct AlternativeEntry {
     #[serde(flatten)]
     backend: Config,
     blobs: Option<Vec<String>>,
@@ -63,21 +63,26 @@ struct Listed {
 }
 
 /// The latest responses for one image, by route and repository. A successor inherits them.
-pub(crate) type Answers = BTreeMap<String, Value>;
+pub(crate) type Responses = BTreeMap<String, Value>;
 
 /// Called with the key and the value of each response.
-type Keep = Box<dyn Fn(&str, &Value) + Send + Sync>;
+type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
     /// Returns the source of credentials and alternatives for the image at `mountpoint`.
     pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
-        self.of_mount_with(mountpoint, Answers::new(), Box::new(|_, _| ()))
+        self.of_mount_with(mountpoint, Responses::new(), Box::new(|_, _| ()))
     }
 
     /// As [`Self::of_mount`]. Each `inherited` response is used once if the snapshotter is down.
-    pub(crate) fn of_mount_with(&self, mountpoint: &str, inherited: Answers, keep: Keep) -> CredentialSource {
+    pub(crate) fn of_mount_with(
+        &self,
+        mountpoint: &str,
+        inherited: Responses,
+        on_response: OnResponse,
+    ) -> CredentialSource {
         let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
-        let mount = Arc::new(Mount { source: self.clone(), mountpoint, inherited, keep });
+        let mount = Arc::new(ImageClient { source: self.clone(), mountpoint, inherited, on_response });
         let renewing = mount.clone();
         let own = CredentialSource::new(move || {
             let mount = renewing.clone();
@@ -88,49 +93,49 @@ impl BackendSource {
 }
 
 /// The snapshotter client of one image.
-struct Mount {
+struct ImageClient {
     source: BackendSource,
     mountpoint: String,
-    inherited: Mutex<Answers>,
-    keep: Keep,
+    inherited: Mutex<Responses>,
+    on_response: OnResponse,
 }
 
-impl Mount {
-    async fn get(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+impl ImageClient {
+    async fn get(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
         // The first parameter is the repository.
-        let question = format!("{below} {}", query.first().map_or("", |(_, value)| value));
+        let key = format!("{route} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
-        let path = with_query(&format!("{}{below}", self.source.path), &query);
-        let answer =
-            Client::new(&self.source.socket).with_timeout(LIMIT).raw(Method::GET, &path, bytes::Bytes::new()).await;
-        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&question);
-        match answer {
+        let path = with_query(&format!("{}{route}", self.source.path), &query);
+        let response =
+            Client::new(&self.source.socket).with_timeout(TIMEOUT).raw(Method::GET, &path, bytes::Bytes::new()).await;
+        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        match response {
             Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
-            answer => answer.inspect(|answer| (self.keep)(&question, answer)),
+            response => response.inspect(|response| (self.on_response)(&key, response)),
         }
     }
 
     /// As [`Self::get`], but waits for a restarting snapshotter: the read would fail without the response.
-    async fn get_patiently(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
-        let deadline = Instant::now() + LIMIT;
+    async fn get_with_retry(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.get(below, query).await {
+            match self.get(route, query).await {
                 Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
     async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
-        let listed: Vec<Listed> = match self.get_patiently("/alternatives", &[]).await {
+        let listed: Vec<AlternativeEntry> = match self.get_with_retry("/alternatives", &[]).await {
             Ok(list) => serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?,
             // Other snapshotters have no such route.
             Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Vec::new(),
             Err(error) => return Err(error.to_string()),
         };
-        let alternatives = listed.into_iter().map(|Listed { backend, blobs, repository }| {
+        let alternatives = listed.into_iter().map(|AlternativeEntry { backend, blobs, repository }| {
             let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
             let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
             Ok(Alternative::new(backend, blobs, repository.map(|repository| self.clone().credentials_of(repository))))
@@ -146,7 +151,7 @@ impl Mount {
                 // Every request but the first follows a rejected credential.
                 let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
-                let section = mount.get_patiently("/credential", &query).await.map_err(|error| error.to_string())?;
+                let section = mount.get_with_retry("/credential", &query).await.map_err(|error| error.to_string())?;
                 answered.store(true, Ordering::Relaxed);
                 credential(&section)
             }
@@ -171,9 +176,9 @@ mod tests {
 
     #[test]
     fn an_address_is_a_socket_and_a_path() {
-        let want = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
+        let expected = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
         for text in ["/run/s.sock/api/v1/daemons/x/backend", "unix:///run/s.sock/api/v1/daemons/x/backend"] {
-            assert_eq!(text.parse::<BackendSource>().unwrap(), want);
+            assert_eq!(text.parse::<BackendSource>().unwrap(), expected);
         }
         for bad in ["", "/run/s.sock", "/api/v1/daemons/x/backend", "http://h/api/v1/daemons/x/backend"] {
             let error = bad.parse::<BackendSource>().unwrap_err().to_string();
@@ -183,12 +188,12 @@ mod tests {
 
     #[test]
     fn a_password_is_preferred_to_a_token_and_neither_is_anonymous() {
-        let told = |config: Value| credential(&json!({"type": "registry", "config": config}));
+        let parse = |config: Value| credential(&json!({"type": "registry", "config": config}));
         let basic = Credential::Basic { user: "u".into(), password: "p".into() };
-        assert_eq!(told(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));
-        assert_eq!(told(json!({"auth": "", "registry_token": "t"})), Ok(Credential::Bearer("t".into())));
-        assert_eq!(told(json!({"host": "h"})), Ok(Credential::Anonymous));
-        let error = told(json!({"auth": "c2VjcmV0"})).unwrap_err();
+        assert_eq!(parse(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));
+        assert_eq!(parse(json!({"auth": "", "registry_token": "t"})), Ok(Credential::Bearer("t".into())));
+        assert_eq!(parse(json!({"host": "h"})), Ok(Credential::Anonymous));
+        let error = parse(json!({"auth": "c2VjcmV0"})).unwrap_err();
         assert!(!error.contains("c2VjcmV0"), "{error}");
     }
 }

@@ -11,6 +11,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::backend_source::BackendSource;
 use crate::build;
+pub use crate::compat::cli::*;
 
 /// Mount Nydus images with FUSE, and fetch their chunks on demand.
 #[derive(Debug, Clone, Parser)]
@@ -163,7 +164,7 @@ pub struct Invocation {
 
 /// The action that a command line selects.
 #[derive(Debug, Clone)]
-pub enum Asked {
+pub enum Action {
     /// Run a FUSE server.
     Fuse(Box<Invocation>),
     /// An unsupported subcommand.
@@ -176,7 +177,7 @@ pub fn command() -> clap::Command {
 }
 
 /// Parses a command line that starts with the program's name.
-pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Asked, clap::Error> {
+pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Action, clap::Error> {
     let mut command = Cli::command();
     let matches = command.try_get_matches_from_mut(args)?;
     let cli = Cli::from_arg_matches(&matches)?;
@@ -194,24 +195,24 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
             }
             match chosen {
                 Command::Fuse(fuse) => fuse,
-                Command::Virtiofs(_) => return Ok(Asked::Unsupported("virtiofs")),
-                Command::Singleton(_) => return Ok(Asked::Unsupported("singleton")),
-                Command::Nbd(_) => return Ok(Asked::Unsupported("nbd")),
-                Command::Uffd(_) => return Ok(Asked::Unsupported("uffd")),
+                Command::Virtiofs(_) => return Ok(Action::Unsupported("virtiofs")),
+                Command::Singleton(_) => return Ok(Action::Unsupported("singleton")),
+                Command::Nbd(_) => return Ok(Action::Unsupported("nbd")),
+                Command::Uffd(_) => return Ok(Action::Unsupported("uffd")),
             }
         }
     };
-    let mut refuse = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
+    let mut reject = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
     if cli.global.id.is_some() != cli.global.supervisor.is_some() {
-        return refuse(ErrorKind::MissingRequiredArgument, "'--id' and '--supervisor' go together: give both or none");
+        return reject(ErrorKind::MissingRequiredArgument, "'--id' and '--supervisor' go together: give both or none");
     }
     if fuse.localfs_dir.is_some() && cli.global.config.is_some() {
-        return refuse(ErrorKind::ArgumentConflict, "'--localfs-dir' cannot be used with '--config'");
+        return reject(ErrorKind::ArgumentConflict, "'--localfs-dir' cannot be used with '--config'");
     }
     let Some(mountpoint) = fuse.mountpoint.clone() else {
-        return refuse(ErrorKind::MissingRequiredArgument, "the argument '--mountpoint <DIR>' is required");
+        return reject(ErrorKind::MissingRequiredArgument, "the argument '--mountpoint <DIR>' is required");
     };
-    Ok(Asked::Fuse(Box::new(Invocation { global: cli.global, fuse, mountpoint })))
+    Ok(Action::Fuse(Box::new(Invocation { global: cli.global, fuse, mountpoint })))
 }
 
 #[cfg(test)]
@@ -220,8 +221,8 @@ mod tests {
 
     fn fuse(line: &str) -> Invocation {
         match parse(line.split_whitespace()).unwrap() {
-            Asked::Fuse(invocation) => *invocation,
-            Asked::Unsupported(name) => panic!("{name}"),
+            Action::Fuse(invocation) => *invocation,
+            Action::Unsupported(name) => panic!("{name}"),
         }
     }
 
@@ -274,10 +275,10 @@ mod tests {
 
     #[test]
     fn services_that_do_not_exist_here_are_named() {
-        let asked = parse("nydusd singleton --fscache /dir --fscache-threads 4 -A /a".split_whitespace()).unwrap();
-        assert!(matches!(asked, Asked::Unsupported("singleton")));
-        let asked = parse("nydusd virtiofs --sock /s -B /b".split_whitespace()).unwrap();
-        assert!(matches!(asked, Asked::Unsupported("virtiofs")));
+        let action = parse("nydusd singleton --fscache /dir --fscache-threads 4 -A /a".split_whitespace()).unwrap();
+        assert!(matches!(action, Action::Unsupported("singleton")));
+        let action = parse("nydusd virtiofs --sock /s -B /b".split_whitespace()).unwrap();
+        assert!(matches!(action, Action::Unsupported("virtiofs")));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// A UTC time in the proleptic Gregorian calendar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct Timestamp {
     year: i64,
     month: u32,
     day: u32,
@@ -15,7 +15,7 @@ pub(crate) struct Moment {
     nanos: u32,
 }
 
-impl From<SystemTime> for Moment {
+impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Self {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let days = since.as_secs() / 86_400;
@@ -41,7 +41,7 @@ impl From<SystemTime> for Moment {
     }
 }
 
-impl Moment {
+impl Timestamp {
     pub(crate) fn now() -> Self {
         SystemTime::now().into()
     }
@@ -122,7 +122,7 @@ mod tests {
                 "Tue, 31 Dec 2024 23:59:59 GMT",
             ),
         ] {
-            let moment = Moment::from(UNIX_EPOCH + Duration::new(seconds, nanos));
+            let moment = Timestamp::from(UNIX_EPOCH + Duration::new(seconds, nanos));
             assert_eq!(moment.log().to_string(), log);
             assert_eq!(moment.api().to_string(), api);
             assert_eq!(moment.http().to_string(), http);

@@ -1,14 +1,40 @@
 //! Released paths and methods that nydusd itself does not use.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 
 use nydus_rafs::{BlobId, BlobInfo};
 use nydus_registry::Urgency;
 
+use crate::api::client::{Client, ClientError, with_id};
+use crate::api::types::FileMetrics;
 use crate::cache::{self, CacheError, ChunkState, Usage};
+use crate::daemon::Daemon;
 use crate::fetch::{FetchPriority, ReadError};
+use crate::fuse::Session;
+use crate::fuse::namespace::Changed;
 use crate::reader::{BlobReader, Store};
+
+pub(crate) mod api {
+    /// The former home of [`server`](crate::server).
+    #[deprecated(note = "use `nydusd::server`")]
+    pub mod server {
+        pub use crate::server::{Api, is_valid_request as understands, serve};
+    }
+}
+
+pub(crate) mod cli {
+    #[deprecated(note = "use `Action`")]
+    pub use crate::cli::Action as Asked;
+}
+
+pub(crate) mod limits {
+    #[deprecated(note = "use `limit_malloc_arenas`")]
+    pub use crate::limits::limit_malloc_arenas as hoard_less_memory;
+}
 
 /// The former home of [`cache`], [`fetch`](crate::fetch) and [`reader`](crate::reader).
 #[deprecated(note = "use `cache`, `fetch` and `reader`")]
@@ -132,5 +158,47 @@ impl Store {
     pub fn remove(&self, blob: &BlobId) -> Result<(), CacheError> {
         let files = cache::usage(self.dir())?.into_iter().find(|usage| usage.is_of(blob));
         files.map_or(Ok(true), |files| files.remove())?.then_some(()).ok_or_else(|| CacheError::InUse(blob.clone()))
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl Client {
+    #[deprecated(note = "use `profile`")]
+    pub async fn learned_files(&self, id: Option<&str>) -> Result<serde_json::Value, ClientError> {
+        self.profile(id).await
+    }
+
+    #[deprecated(note = "use `raw` with `/api/v1/metrics/files`")]
+    pub async fn files_metrics(&self, id: Option<&str>) -> Result<BTreeMap<String, FileMetrics>, ClientError> {
+        self.get(&with_id("/api/v1/metrics/files", id)).await
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl ClientError {
+    #[deprecated(note = "use `is_unreachable`")]
+    pub fn nobody_there(&self) -> bool {
+        self.is_unreachable()
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl Daemon {
+    #[deprecated(note = "use `start_holder`")]
+    pub fn provide_for_death(&self, apisock: Option<&Path>) -> io::Result<()> {
+        self.start_holder(apisock)
+    }
+
+    #[deprecated(note = "use `confirm_takeover`")]
+    pub fn confirm_succession(&self) {
+        self.confirm_takeover();
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl Session {
+    #[deprecated(note = "use `invalidate`")]
+    pub fn revoke(&self, changed: &[Changed]) {
+        self.invalidate(changed);
     }
 }

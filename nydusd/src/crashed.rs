@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use crate::api::address::Address;
 use crate::sys::mount;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether a killed daemon left a FUSE mount at `mountpoint`: its socket has no listener, or the mount is disconnected.
 pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
@@ -18,28 +18,28 @@ pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
     if !fuse {
         return false;
     }
-    let stale = apisock.is_some_and(|socket| socket.exists() && !answers(socket));
-    stale || dead(mountpoint)
+    let stale = apisock.is_some_and(|socket| socket.exists() && !is_listening(socket));
+    stale || is_disconnected(mountpoint)
 }
 
-fn answers(socket: &Path) -> bool {
+fn is_listening(socket: &Path) -> bool {
     Address::of(socket).and_then(|address| UnixStream::connect(address.path())).is_ok()
 }
 
 /// Returns whether the mount fails with ENOTCONN. It uses `statvfs`, which the kernel never answers from its cache. A server that hangs
 /// counts as alive, and the probing thread is left waiting.
-fn dead(mountpoint: &Path) -> bool {
+fn is_disconnected(mountpoint: &Path) -> bool {
     let mountpoint = mountpoint.to_owned();
-    let (sender, answer) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || sender.send(nix::sys::statvfs::statvfs(&mountpoint).err()));
-    matches!(answer.recv_timeout(PATIENCE), Ok(Some(Errno::ENOTCONN)))
+    matches!(receiver.recv_timeout(PROBE_TIMEOUT), Ok(Some(Errno::ENOTCONN)))
 }
 
 /// Detaches stale mounts, so that the new one is not stacked on them.
 pub fn clear(mountpoint: &Path) {
     // There is one for each killed daemon.
     for _ in 0..64 {
-        if !dead(mountpoint) {
+        if !is_disconnected(mountpoint) {
             return;
         }
         if let Err(error) = mount::detach(mountpoint) {
@@ -50,6 +50,6 @@ pub fn clear(mountpoint: &Path) {
 }
 
 /// Recreates the directory of a socket or a log file, which an operator may have removed.
-pub fn restore_directory(file: &Path) -> std::io::Result<()> {
+pub fn restore_parent_dir(file: &Path) -> std::io::Result<()> {
     nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
 }

@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::types::{DaemonInfo, DaemonState, MountInfo};
-use crate::backend_source::{Answers, BackendSource};
+use crate::backend_source::{BackendSource, Responses};
 use crate::build;
-use crate::clock::Moment;
+use crate::clock::Timestamp;
 use crate::events::EventLog;
 use crate::failover::{Inheritance, Link};
-use crate::fuse::namespace::saved::{Saved, Values};
+use crate::fuse::namespace::saved::{RuntimeSettings, Saved};
 use crate::fuse::namespace::{Changed, TreeError};
 use crate::fuse::{Namespace, Session};
 use crate::instance::{Instance, InstanceError};
@@ -33,13 +33,13 @@ mod takeover;
 pub use takeover::Termination;
 
 /// How long shutdown waits for reads in progress. The whole shutdown stays below 5 s.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an operation waits for the previous one on the same mountpoint.
-const TURN: Duration = Duration::from_secs(4);
+const MOUNTPOINT_LOCK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long shutdown waits for the cache to be synced.
-const CLOSING: Duration = Duration::from_millis(1000);
+const SYNC_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A failed daemon operation.
 #[derive(Debug, thiserror::Error)]
@@ -137,18 +137,18 @@ struct Inner {
     state: Mutex<State>,
     stores: Mutex<HashMap<PathBuf, Store>>,
     /// Mountpoints with an operation in progress. `changed` is notified when one ends.
-    changing: Mutex<HashSet<String>>,
+    busy_mountpoints: Mutex<HashSet<String>>,
     changed: Condvar,
-    dynamic: Mutex<Values>,
+    dynamic: Mutex<RuntimeSettings>,
     certificates: Mutex<reopen::Certificates>,
     /// The snapshotter's responses, by mountpoint.
-    answers: Mutex<BTreeMap<String, Answers>>,
+    responses: Mutex<BTreeMap<String, Responses>>,
     /// The connection to the holder.
     link: OnceLock<Arc<Link>>,
     /// The socket of the holder to take over from, in state READY.
-    awaited: Mutex<Option<PathBuf>>,
+    takeover_socket: Mutex<Option<PathBuf>>,
     /// Notified when the session starts.
-    serves: Notify,
+    session_started: Notify,
     ending: CancellationToken,
 }
 
@@ -171,14 +171,14 @@ impl Daemon {
             pools: Pools::default(),
             state: Mutex::new(state),
             stores: Mutex::default(),
-            changing: Mutex::default(),
+            busy_mountpoints: Mutex::default(),
             changed: Condvar::new(),
             dynamic: Mutex::default(),
             certificates: Mutex::default(),
-            answers: Mutex::default(),
+            responses: Mutex::default(),
             link: OnceLock::new(),
-            awaited: Mutex::default(),
-            serves: Notify::new(),
+            takeover_socket: Mutex::default(),
+            session_started: Notify::new(),
             ending: CancellationToken::new(),
         }))
     }
@@ -195,7 +195,7 @@ impl Daemon {
             .map_err(|source| DaemonError::Kernel { mountpoint, source })?;
         state.session = Some(Arc::new(session));
         state.reported = DaemonState::Running;
-        self.0.serves.notify_one();
+        self.0.session_started.notify_one();
         Ok(())
     }
 
@@ -204,7 +204,7 @@ impl Daemon {
         // READY occurs only during a takeover.
         let reported = self.state().reported;
         match reported {
-            DaemonState::Ready => self.apply(),
+            DaemonState::Ready => self.finish_takeover(),
             _ => Err(DaemonError::Unexpected("Start")),
         }
     }
@@ -213,7 +213,7 @@ impl Daemon {
     pub fn take_over(&self) -> Result<(), DaemonError> {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
-            (DaemonState::Init, Some(supervisor)) => self.prepare_to_succeed(supervisor),
+            (DaemonState::Init, Some(supervisor)) => self.prepare_takeover(supervisor),
             (DaemonState::Init, None) => Err(DaemonError::Unsupported),
             _ => Err(DaemonError::Unexpected("Takeover")),
         }
@@ -224,7 +224,7 @@ impl Daemon {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
             (DaemonState::Init, _) => Err(DaemonError::NotReady),
-            (_, Some(supervisor)) => self.inform(supervisor),
+            (_, Some(supervisor)) => self.send_to_supervisor(supervisor),
             _ => Err(DaemonError::Unsupported),
         }
     }
@@ -242,7 +242,7 @@ impl Daemon {
 
     /// Waits for a shutdown request or an external unmount, then shuts down within 5 s.
     pub async fn ended(&self) {
-        let session = self.served_or_ending().await;
+        let session = self.wait_for_session().await;
         let gone = match &session {
             Some(session) => tokio::select! {
                 biased;
@@ -267,12 +267,12 @@ impl Daemon {
             && ending == Ending::Stop
             && !gone
         {
-            session.umount(PATIENCE).await;
+            session.umount(DRAIN_TIMEOUT).await;
         }
         self.end_link(ending);
         let stores: Vec<Store> = self.stores().values().cloned().collect();
         let closing = tokio::task::spawn_blocking(move || stores.iter().for_each(Store::close));
-        if tokio::time::timeout(CLOSING, closing).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, closing).await.is_err() {
             tracing::warn!("cache sync timed out; its chunks are verified again at the next start");
         }
     }
@@ -324,7 +324,7 @@ impl Daemon {
             let info = MountInfo {
                 backend_type: "Rafs".to_owned(),
                 mountpoint: instance.mountpoint().to_owned(),
-                mounted_time: Moment::from(instance.mounted_at()).api().to_string(),
+                mounted_time: Timestamp::from(instance.mounted_at()).api().to_string(),
                 config: instance.spec().config.echo(),
             };
             (instance.mountpoint().to_owned(), info)
@@ -360,17 +360,17 @@ impl Daemon {
             instance.change(key, value);
         }
         lock(&self.0.dynamic).entry(instance.mountpoint().to_owned()).or_default().extend(values.clone());
-        self.0.namespace.record_again();
+        self.0.namespace.save();
         true
     }
 
     /// Invalidates names in the kernel's cache.
-    fn revoke(&self, changed: &[Changed]) {
+    fn invalidate(&self, changed: &[Changed]) {
         let session = self.state().session.clone();
         if let Some(session) = session {
-            session.revoke(changed);
+            session.invalidate(changed);
         }
-        self.0.namespace.revoked(changed);
+        self.0.namespace.mark_invalidated(changed);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

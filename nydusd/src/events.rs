@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
 use crate::api::types::Events;
-use crate::clock::Moment;
+use crate::clock::Timestamp;
 
-const MOST: usize = 500;
+const MAX_ERRORS: usize = 500;
 
-const MOST_BYTES: usize = 51_200;
+const MAX_BYTES: usize = 51_200;
 
 /// A ring buffer of recent errors.
 #[derive(Debug, Default)]
@@ -24,12 +24,12 @@ struct Ring {
 impl EventLog {
     /// Adds an error, and drops the oldest ones beyond the limits.
     pub fn push(&self, text: &str) {
-        let entry = format!("{} - {text}", Moment::now().http());
+        let entry = format!("{} - {text}", Timestamp::now().http());
         let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         ring.total += 1;
         ring.bytes += entry.len();
         ring.entries.push_back(entry);
-        while ring.entries.len() > MOST || (ring.bytes > MOST_BYTES && ring.entries.len() > 1) {
+        while ring.entries.len() > MAX_ERRORS || (ring.bytes > MAX_BYTES && ring.entries.len() > 1) {
             if let Some(oldest) = ring.entries.pop_front() {
                 ring.bytes -= oldest.len();
             }
@@ -40,9 +40,9 @@ impl EventLog {
     pub fn snapshot(&self) -> Events {
         let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Events {
-            max_errors: MOST,
+            max_errors: MAX_ERRORS,
             total_errors: ring.total,
-            max_size: MOST_BYTES,
+            max_size: MAX_BYTES,
             total_size: ring.bytes,
             errors: ring.entries.iter().cloned().collect(),
         }
@@ -56,13 +56,13 @@ mod tests {
     #[test]
     fn only_the_last_failures_are_kept() {
         let log = EventLog::default();
-        for number in 0..MOST + 3 {
+        for number in 0..MAX_ERRORS + 3 {
             log.push(&format!("failure {number}"));
         }
         let events = log.snapshot();
-        assert_eq!((events.errors.len(), events.total_errors), (MOST, MOST + 3));
+        assert_eq!((events.errors.len(), events.total_errors), (MAX_ERRORS, MAX_ERRORS + 3));
         assert!(events.errors[0].ends_with("GMT - failure 3"), "{}", events.errors[0]);
-        log.push(&"x".repeat(MOST_BYTES));
+        log.push(&"x".repeat(MAX_BYTES));
         assert_eq!(log.snapshot().errors.len(), 1);
     }
 }

@@ -70,16 +70,16 @@ impl Role {
     pub fn of_this_process() -> Self {
         match std::env::var(VARIABLE).as_deref() {
             Ok(ON) => {
-                outlive_the_holder();
+                block_sighup();
                 Self::First
             }
             Ok(SUCCESSOR) => {
-                be_named(c"nydusd");
+                set_process_name(c"nydusd");
                 // The signal mask is inherited from the holder, which blocks signals for its signalfd.
                 if let Err(error) = SigSet::all().thread_unblock() {
                     tracing::debug!(%error, "cannot unblock signals");
                 }
-                outlive_the_holder();
+                block_sighup();
                 Self::Successor
             }
             Ok(HOLDER) => Self::Holder,
@@ -89,7 +89,7 @@ impl Role {
 }
 
 /// The kernel sends SIGHUP to a stopped process when its parent dies. Call before other threads exist.
-fn outlive_the_holder() {
+fn block_sighup() {
     if let Err(error) = SigSet::from(Signal::SIGHUP).thread_block() {
         tracing::debug!(%error, "cannot ignore SIGHUP");
     }
@@ -114,12 +114,12 @@ pub fn holder_socket(apisock: &Path) -> PathBuf {
 }
 
 /// The kernel takes the process name from the executed path, which is a descriptor's under `/proc`.
-fn be_named(name: &std::ffi::CStr) {
+fn set_process_name(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
         tracing::debug!(%error, "cannot set the process name");
     }
 }
 
-fn broken(why: impl Into<String>) -> io::Error {
+fn protocol_error(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }

@@ -22,7 +22,7 @@ use crate::metrics::FsCounters;
 use crate::prefetch::Image;
 use crate::reader::{BlobReader, Options, Store};
 
-pub(crate) use saved::Recipe;
+pub(crate) use saved::SavedSpec;
 
 mod attributes;
 mod bootstrap;
@@ -114,7 +114,7 @@ pub struct Instance {
     /// These three are computed on first use.
     any_xattrs: OnceLock<bool>,
     paths: OnceLock<paths::Paths>,
-    recipe: OnceLock<Arc<RawValue>>,
+    saved_spec: OnceLock<Arc<RawValue>>,
 }
 
 impl Instance {
@@ -161,7 +161,7 @@ impl Instance {
             stop: CancellationToken::new(),
             any_xattrs: OnceLock::new(),
             paths: OnceLock::new(),
-            recipe: OnceLock::new(),
+            saved_spec: OnceLock::new(),
             extensions: Extensions::default(),
             spec,
         })
@@ -250,12 +250,12 @@ impl Instance {
     }
 
     /// Returns the serialized spec, for a successor process.
-    pub(crate) fn recipe(&self) -> serde_json::Result<Arc<RawValue>> {
-        if let Some(known) = self.recipe.get() {
+    pub(crate) fn saved_spec(&self) -> serde_json::Result<Arc<RawValue>> {
+        if let Some(known) = self.saved_spec.get() {
             return Ok(known.clone());
         }
-        let made: Arc<RawValue> = serde_json::value::to_raw_value(&Recipe::of(&self.spec, self.extensions))?.into();
-        Ok(self.recipe.get_or_init(|| made).clone())
+        let made: Arc<RawValue> = serde_json::value::to_raw_value(&SavedSpec::of(&self.spec, self.extensions))?.into();
+        Ok(self.saved_spec.get_or_init(|| made).clone())
     }
 
     /// Returns the metadata.

@@ -3,10 +3,12 @@
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-const MOST: u64 = 1_000_000;
+pub use crate::compat::limits::*;
+
+const MAX_FILES: u64 = 1_000_000;
 
 /// Left to the rest of the machine.
-const LEFT: u64 = 16_384;
+const RESERVED_FILES: u64 = 16_384;
 
 /// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning: the daemon works with
 /// a thousand files too.
@@ -38,13 +40,13 @@ pub fn raise_open_files(wanted: u64) {
 }
 
 /// Limits the number of malloc arenas. Call before other threads exist.
-pub fn hoard_less_memory() {
-    crate::sys::allocator::be_modest();
+pub fn limit_malloc_arenas() {
+    crate::sys::allocator::limit_arenas();
 }
 
 fn target(wanted: u64, soft: u64, machine: Option<u64>) -> u64 {
-    let most = machine.map_or(MOST, |files: u64| files.saturating_sub(LEFT).min(MOST));
-    wanted.min(most.max(soft))
+    let max = machine.map_or(MAX_FILES, |files: u64| files.saturating_sub(RESERVED_FILES).min(MAX_FILES));
+    wanted.min(max.max(soft))
 }
 
 #[cfg(test)]

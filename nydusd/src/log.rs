@@ -22,10 +22,10 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
-use crate::clock::Moment;
-use crate::crashed::restore_directory;
+use crate::clock::Timestamp;
+use crate::crashed::restore_parent_dir;
 
-const KEPT: usize = 10;
+const MAX_ROTATED: usize = 10;
 
 /// Changes the log level at runtime. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -110,7 +110,7 @@ where
 {
     fn format_event(&self, ctx: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let meta = event.metadata();
-        write!(writer, "[{}] {} ", Moment::now().log(), meta.level())?;
+        write!(writer, "[{}] {} ", Timestamp::now().log(), meta.level())?;
         if *meta.level() != Level::INFO
             && let (Some(file), Some(line)) = (meta.file(), meta.line())
         {
@@ -166,7 +166,7 @@ impl LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // The file was deleted. If it cannot be recreated, logging continues in the deleted file.
         if self.file.metadata().is_ok_and(|file| file.nlink() == 0)
-            && let Ok(fresh) = restore_directory(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
+            && let Ok(fresh) = restore_parent_dir(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
         {
             *self = fresh;
         }
@@ -181,11 +181,11 @@ impl LogFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let mut old = self.path.clone().into_os_string();
-        old.push(format!(".{}", Moment::now().file()));
+        old.push(format!(".{}", Timestamp::now().file()));
         std::fs::rename(&self.path, &old)?;
         self.file = private::options().create(true).append(true).open(&self.path)?;
         self.written = 0;
-        for path in rotated(&self.path)?.iter().rev().skip(KEPT) {
+        for path in rotated(&self.path)?.iter().rev().skip(MAX_ROTATED) {
             std::fs::remove_file(path)?;
         }
         Ok(())
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn a_name_without_extension_gets_one() {
-        for (given, want) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
-            assert_eq!(with_extension(Path::new(given)), Path::new(want));
+        for (given, expected) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
+            assert_eq!(with_extension(Path::new(given)), Path::new(expected));
         }
     }
 

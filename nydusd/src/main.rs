@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use nydus_registry::BackendKind;
 use nydus_registry::{input, text};
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
-use nydusd::cli::{self, Asked, Invocation};
+use nydusd::cli::{self, Action, Invocation};
 use nydusd::config;
 use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
@@ -30,9 +30,9 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let invocation = match cli::parse(std::env::args_os()) {
-        Ok(Asked::Fuse(invocation)) => invocation,
-        Ok(Asked::Unsupported(name)) => {
-            say(&format!(
+        Ok(Action::Fuse(invocation)) => invocation,
+        Ok(Action::Unsupported(name)) => {
+            print_error(&format!(
                 "Error: `nydusd {name}` is not supported: this daemon serves images over FUSE (`nydusd fuse`)"
             ));
             return ExitCode::FAILURE;
@@ -45,24 +45,24 @@ fn main() -> ExitCode {
             if invocation.global.log_file.is_some() {
                 tracing::error!("could not start: {}", text::report(&*error));
             }
-            say(&format!("Error: {}", text::report(&*error)));
+            print_error(&format!("Error: {}", text::report(&*error)));
             ExitCode::FAILURE
         }
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the last word of a program that could not start")]
-fn say(text: &str) {
+#[expect(clippy::print_stderr, reason = "reports the final error")]
+fn print_error(text: &str) {
     eprintln!("{text}");
 }
 
-#[expect(clippy::print_stdout, reason = "what another process of ours asks for")]
+#[expect(clippy::print_stdout, reason = "the holder reads it")]
 fn print(text: &str) {
     println!("{text}");
 }
 
 fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
-    limits::hoard_less_memory();
+    limits::limit_malloc_arenas();
     let global = &invocation.global;
     let log = open_log(global, role)?;
     limits::raise_open_files(global.rlimit_nofile);
@@ -83,7 +83,7 @@ fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelContr
     let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
     let opened = match (global.log_file.as_deref(), role) {
         (Some(file), Role::Successor) => {
-            crashed::restore_directory(file).and_then(|()| open(Some(file))).or_else(|error| {
+            crashed::restore_parent_dir(file).and_then(|()| open(Some(file))).or_else(|error| {
                 open(None).inspect(
                     |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
                 )
@@ -151,7 +151,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
         tokio::task::spawn_blocking(move || inherited.take_over(&daemon, apisock.as_deref())).await??;
     } else if !wait_for_takeover {
-        if let Some((spec, extensions)) = commanded(invocation)? {
+        if let Some((spec, extensions)) = initial_image(invocation)? {
             let daemon = daemon.clone();
             let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
             mounted.with_context(|| match &global.config {
@@ -162,8 +162,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         daemon.run()?;
         if matches!(role, Role::First) || global.supervisor.is_some() {
             let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
-            let provided = tokio::task::spawn_blocking(move || daemon.provide_for_death(apisock.as_deref())).await?;
-            if let Err(error) = provided {
+            let started = tokio::task::spawn_blocking(move || daemon.start_holder(apisock.as_deref())).await?;
+            if let Err(error) = started {
                 tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
             }
         }
@@ -173,8 +173,9 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     }
     let api = match &global.apisock {
         Some(path) if matches!(role, Role::Successor) => {
-            let api =
-                crashed::restore_directory(path).map_err(Into::into).and_then(|()| server::serve(path, daemon.clone()));
+            let api = crashed::restore_parent_dir(path)
+                .map_err(Into::into)
+                .and_then(|()| server::serve(path, daemon.clone()));
             api.inspect_err(|error| tracing::error!("serving containers without the API: {}", text::report(&**error)))
                 .ok()
         }
@@ -182,7 +183,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         None => None,
     };
     if let Role::Successor = role {
-        daemon.confirm_succession();
+        daemon.confirm_takeover();
     }
     tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is ready");
     let watched = daemon.clone();
@@ -230,7 +231,7 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
 }
 
 /// Returns the image that the command line mounts.
-fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
+fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
     let (global, fuse) = (&invocation.global, &invocation.fuse);
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);

@@ -33,10 +33,10 @@ pub enum Op {
 }
 
 /// Upper bounds of the read size buckets, in bytes; the last bucket has none.
-const SIZES: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
+const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
 
 /// Upper bounds of the read latency buckets, in microseconds; the last bucket has none.
-const LATENCIES: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
+const LATENCY_BOUNDS: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
 
 type Row = [AtomicU64; 15];
 
@@ -94,10 +94,10 @@ impl FsCounters {
 
     /// Counts the bytes that a successful read returned.
     pub fn read(&self, ino: Ino, bytes: u64, took: Duration) {
-        let size = SIZES.partition_point(|&bound| bound <= bytes);
+        let size = SIZE_BOUNDS.partition_point(|&bound| bound <= bytes);
         self.data_read.fetch_add(bytes, Ordering::Relaxed);
         self.sizes[size].fetch_add(1, Ordering::Relaxed);
-        let latency = LATENCIES.partition_point(|&bound| bound < micros(took));
+        let latency = LATENCY_BOUNDS.partition_point(|&bound| bound < micros(took));
         self.latencies[latency].fetch_add(1, Ordering::Relaxed);
         if self.count_files.load(Ordering::Relaxed) {
             self.file(ino, |file| {

@@ -31,15 +31,15 @@ mod connections;
 mod metrics;
 
 /// In bytes.
-const MAX_BODY: usize = 51_200;
+const MAX_BODY_SIZE: usize = 51_200;
 
-const BODY: Duration = Duration::from_secs(5);
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After this time a blocking operation is answered with 503, and continues in the background.
-const PATIENCE: Duration = Duration::from_secs(5);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long shutdown waits for calls in progress.
-const FAREWELL: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running API server. [`Api::close`] removes its socket file.
 #[derive(Debug)]
@@ -72,36 +72,36 @@ impl Api {
     pub async fn close(self) {
         let _ = std::fs::remove_file(&self.path);
         self.stop.cancel();
-        let _ = tokio::time::timeout(FAREWELL, self.task).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.task).await;
     }
 }
 
-enum Answer {
-    Nothing,
+enum Reply {
+    NoContent,
     Json(Vec<u8>),
 }
 
-impl Answer {
-    fn json<T: Serialize>(value: &T) -> Result<Self, Refusal> {
+impl Reply {
+    fn json<T: Serialize>(value: &T) -> Result<Self, ApiError> {
         serde_json::to_vec(value)
             .map(Self::Json)
-            .map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Serialize({error})")))
+            .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Serialize({error})")))
     }
 }
 
 /// An error response.
 #[derive(Debug, PartialEq, Eq)]
-struct Refusal {
+struct ApiError {
     status: StatusCode,
     message: String,
 }
 
-impl Refusal {
+impl ApiError {
     fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 
-    fn bad(message: impl Into<String>) -> Self {
+    fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
@@ -164,43 +164,46 @@ enum Call {
 }
 
 impl Call {
-    fn read(method: &Method, path: &str, query: &BTreeMap<String, String>, body: &[u8]) -> Result<Self, Refusal> {
-        let wrong = || Refusal::bad("BadRequest");
+    fn parse(method: &Method, path: &str, query: &BTreeMap<String, String>, body: &[u8]) -> Result<Self, ApiError> {
+        let bad_request = || ApiError::bad_request("BadRequest");
         let id = || query.get("id").cloned();
         let mountpoint = || {
             let missing = "QueryString(\"'mountpoint' should be specified in query string\")";
-            query.get("mountpoint").cloned().ok_or_else(|| Refusal::bad(missing))
+            query.get("mountpoint").cloned().ok_or_else(|| ApiError::bad_request(missing))
         };
-        let bare = |call| if body.is_empty() { Ok(call) } else { Err(wrong()) };
+        let without_body = |call| if body.is_empty() { Ok(call) } else { Err(bad_request()) };
         let (get, put) = (*method == Method::GET, *method == Method::PUT);
         match path {
-            "/api/v1/daemon" | "/api/v2/daemon" if get => bare(Self::Info { mounts: path == "/api/v1/daemon" }),
-            "/api/v1/daemon" | "/api/v2/daemon" if put => Ok(Self::SetLogLevel(parse::<DaemonChange>(body)?.log_level)),
-            "/api/v1/daemon/start" if put => bare(Self::Start),
-            "/api/v1/daemon/exit" if put => bare(Self::Exit),
-            "/api/v1/daemon/fuse/sendfd" if put => bare(Self::SendFd),
-            "/api/v1/daemon/fuse/takeover" if put => bare(Self::TakeOver),
-            "/api/v1/daemon/events" if get => bare(Self::Events),
-            "/api/v1/daemon/backend" if get => bare(Self::Backend(mountpoint()?)),
-            "/api/v1/mount" if *method == Method::POST => Ok(Self::Mount(mountpoint()?, Box::new(parse(body)?))),
-            "/api/v1/mount" if put => Ok(Self::Remount(mountpoint()?, Box::new(parse(body)?))),
-            "/api/v1/mount" if *method == Method::DELETE => bare(Self::Umount(mountpoint()?)),
-            "/api/v1/metrics" if get => bare(Self::FsMetrics(id())),
-            "/api/v1/metrics/files" if get => {
-                bare(Self::FilesMetrics { id: id(), latest: query.get("latest").is_some_and(|value| value == "true") })
+            "/api/v1/daemon" | "/api/v2/daemon" if get => without_body(Self::Info { mounts: path == "/api/v1/daemon" }),
+            "/api/v1/daemon" | "/api/v2/daemon" if put => {
+                Ok(Self::SetLogLevel(parse_body::<DaemonChange>(body)?.log_level))
             }
-            "/api/v1/metrics/pattern" if get => bare(Self::Pattern(id())),
-            "/api/v1/metrics/backend" if get => bare(Self::BackendMetrics(id())),
-            "/api/v1/metrics/blobcache" if get => bare(Self::CacheMetrics(id())),
-            "/api/v1/metrics/inflight" if get => bare(Self::Inflight),
-            "/api/v1/config" if get => bare(Self::Config(id())),
-            "/api/v1/config" if put => Ok(Self::SetConfig(id(), parse(body)?)),
-            "/api/v1/metrics/prefetch" if get => bare(Self::PrefetchMetrics(id())),
-            "/api/v1/profile" if get => bare(Self::Profile(id())),
-            "/api/v1/trace" if get => bare(Self::Trace),
-            "/api/v1/trace" if put => Ok(Self::SetTrace(parse::<TraceChange>(body)?.enable)),
+            "/api/v1/daemon/start" if put => without_body(Self::Start),
+            "/api/v1/daemon/exit" if put => without_body(Self::Exit),
+            "/api/v1/daemon/fuse/sendfd" if put => without_body(Self::SendFd),
+            "/api/v1/daemon/fuse/takeover" if put => without_body(Self::TakeOver),
+            "/api/v1/daemon/events" if get => without_body(Self::Events),
+            "/api/v1/daemon/backend" if get => without_body(Self::Backend(mountpoint()?)),
+            "/api/v1/mount" if *method == Method::POST => Ok(Self::Mount(mountpoint()?, Box::new(parse_body(body)?))),
+            "/api/v1/mount" if put => Ok(Self::Remount(mountpoint()?, Box::new(parse_body(body)?))),
+            "/api/v1/mount" if *method == Method::DELETE => without_body(Self::Umount(mountpoint()?)),
+            "/api/v1/metrics" if get => without_body(Self::FsMetrics(id())),
+            "/api/v1/metrics/files" if get => without_body(Self::FilesMetrics {
+                id: id(),
+                latest: query.get("latest").is_some_and(|value| value == "true"),
+            }),
+            "/api/v1/metrics/pattern" if get => without_body(Self::Pattern(id())),
+            "/api/v1/metrics/backend" if get => without_body(Self::BackendMetrics(id())),
+            "/api/v1/metrics/blobcache" if get => without_body(Self::CacheMetrics(id())),
+            "/api/v1/metrics/inflight" if get => without_body(Self::Inflight),
+            "/api/v1/config" if get => without_body(Self::Config(id())),
+            "/api/v1/config" if put => Ok(Self::SetConfig(id(), parse_body(body)?)),
+            "/api/v1/metrics/prefetch" if get => without_body(Self::PrefetchMetrics(id())),
+            "/api/v1/profile" if get => without_body(Self::Profile(id())),
+            "/api/v1/trace" if get => without_body(Self::Trace),
+            "/api/v1/trace" if put => Ok(Self::SetTrace(parse_body::<TraceChange>(body)?.enable)),
             "/api/v2/blobs" if put && !body.is_empty() => Ok(Self::PutBlob),
-            "/api/v2/blobs" if *method == Method::DELETE => bare(Self::DeleteBlob),
+            "/api/v2/blobs" if *method == Method::DELETE => without_body(Self::DeleteBlob),
             "/api/v1/daemon"
             | "/api/v2/daemon"
             | "/api/v1/daemon/start"
@@ -220,27 +223,27 @@ impl Call {
             | "/api/v1/metrics/prefetch"
             | "/api/v1/profile"
             | "/api/v1/trace"
-            | "/api/v2/blobs" => Err(wrong()),
-            _ => Err(Refusal::new(StatusCode::NOT_FOUND, "NoRoute")),
+            | "/api/v2/blobs" => Err(bad_request()),
+            _ => Err(ApiError::new(StatusCode::NOT_FOUND, "NoRoute")),
         }
     }
 }
 
 /// Returns whether a request parses, without executing it. `target` is the path with its query.
-pub fn understands(method: &Method, target: &str, body: &[u8]) -> bool {
+pub fn is_valid_request(method: &Method, target: &str, body: &[u8]) -> bool {
     let (path, text) = target.split_once('?').unwrap_or((target, ""));
-    Call::read(method, path, &query(text), body).is_ok()
+    Call::parse(method, path, &query(text), body).is_ok()
 }
 
-fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if body.is_empty() {
-        return Err(Refusal::bad("BadRequest"));
+        return Err(ApiError::bad_request("BadRequest"));
     }
     text::from_json(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         let text = error.to_string();
         let text = text.split(" at line ").next().unwrap_or_default();
-        Refusal::bad(format!("ParseBody(Error({text:?}, line: {line}, column: {column}))"))
+        ApiError::bad_request(format!("ParseBody(Error({text:?}, line: {line}, column: {column}))"))
     })
 }
 
@@ -277,27 +280,27 @@ fn query(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-async fn answer(State(daemon): State<Daemon>, request: Request) -> Response {
+async fn handle(State(daemon): State<Daemon>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let result = match read_body(body).await {
         Ok(body) => {
             let query = query(parts.uri.query().unwrap_or_default());
-            match Call::read(&parts.method, parts.uri.path(), &query, &body) {
-                Ok(call) => carry_out(daemon, call).await,
-                Err(refusal) => Err(refusal),
+            match Call::parse(&parts.method, parts.uri.path(), &query, &body) {
+                Ok(call) => execute(daemon, call).await,
+                Err(error) => Err(error),
             }
         }
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     };
-    if let Err(refusal) = &result {
-        tracing::debug!(method = %parts.method, uri = %parts.uri, status = refusal.status.as_u16(),
-            message = refusal.message, "API call refused");
+    if let Err(error) = &result {
+        tracing::debug!(method = %parts.method, uri = %parts.uri, status = error.status.as_u16(),
+            message = error.message, "API call refused");
     }
     let response = Response::builder().header(header::SERVER, "Nydus API");
     let response = match result {
-        Ok(Answer::Nothing) => response.status(StatusCode::NO_CONTENT).body(Body::empty()),
-        Ok(Answer::Json(json)) => response.header(header::CONTENT_TYPE, "application/json").body(Body::from(json)),
-        Err(Refusal { status, message }) => {
+        Ok(Reply::NoContent) => response.status(StatusCode::NO_CONTENT).body(Body::empty()),
+        Ok(Reply::Json(json)) => response.header(header::CONTENT_TYPE, "application/json").body(Body::from(json)),
+        Err(ApiError { status, message }) => {
             let body = ErrorBody { code: "UNDEFINED".to_owned(), message };
             let json = serde_json::to_vec(&body).unwrap_or_default();
             response.status(status).header(header::CONTENT_TYPE, "application/json").body(Body::from(json))
@@ -306,46 +309,48 @@ async fn answer(State(daemon): State<Daemon>, request: Request) -> Response {
     response.expect("constant headers are valid")
 }
 
-async fn read_body(body: Body) -> Result<Bytes, Refusal> {
-    let read = tokio::time::timeout(BODY, to_bytes(body, MAX_BODY)).await;
-    let read = read.map_err(|_| Refusal::bad(format!("Body(\"not received within {} s\")", BODY.as_secs())))?;
-    read.map_err(|_| Refusal::bad(format!("Body(\"truncated, or more than {MAX_BODY} bytes\")")))
+async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+    let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_SIZE)).await;
+    let read =
+        read.map_err(|_| ApiError::bad_request(format!("Body(\"not received within {} s\")", BODY_TIMEOUT.as_secs())))?;
+    read.map_err(|_| ApiError::bad_request(format!("Body(\"truncated, or more than {MAX_BODY_SIZE} bytes\")")))
 }
 
 /// Runs `work` on a blocking thread.
 async fn blocking<T: Send + 'static>(
     daemon: &Daemon,
     work: impl FnOnce(&Daemon) -> Result<T, DaemonError> + Send + 'static,
-) -> Result<Result<T, DaemonError>, Refusal> {
+) -> Result<Result<T, DaemonError>, ApiError> {
     let daemon = daemon.clone();
-    let working = tokio::task::spawn_blocking(move || work(&daemon));
-    let worked = tokio::time::timeout(PATIENCE, working).await.map_err(|_| {
+    let task = tokio::task::spawn_blocking(move || work(&daemon));
+    let joined = tokio::time::timeout(OPERATION_TIMEOUT, task).await.map_err(|_| {
         // The operation continues, and a retry waits for it.
-        let text = format!("Busy(\"still in progress after {} s: retry\")", PATIENCE.as_secs());
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, text)
+        let text = format!("Busy(\"still in progress after {} s: retry\")", OPERATION_TIMEOUT.as_secs());
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;
-    worked.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))
+    joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))
 }
 
-async fn carry_out(daemon: Daemon, call: Call) -> Result<Answer, Refusal> {
-    let nothing = |()| Answer::Nothing;
-    let event =
-        |context, result: Result<(), DaemonError>| result.map(nothing).map_err(|error| Refusal::event(context, &error));
-    let mounted = |result: Result<(), DaemonError>| result.map(nothing).map_err(|error| Refusal::mount(&error));
+async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
+    let no_content = |()| Reply::NoContent;
+    let event = |context, result: Result<(), DaemonError>| {
+        result.map(no_content).map_err(|error| ApiError::event(context, &error))
+    };
+    let mounted = |result: Result<(), DaemonError>| result.map(no_content).map_err(|error| ApiError::mount(&error));
     match call {
-        Call::Info { mounts } => Answer::json(&daemon.info(mounts)),
+        Call::Info { mounts } => Reply::json(&daemon.info(mounts)),
         Call::SetLogLevel(level) => daemon
             .set_log_level(&level)
-            .map(nothing)
-            .map_err(|_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)")),
+            .map(no_content)
+            .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)")),
         Call::Start => event("Configure", blocking(&daemon, Daemon::start).await?),
         Call::Exit => {
             daemon.end(Ending::Leave);
-            Ok(Answer::Nothing)
+            Ok(Reply::NoContent)
         }
         Call::SendFd => event("Upgrade", blocking(&daemon, Daemon::send_fd).await?),
         Call::TakeOver => event("Upgrade", blocking(&daemon, Daemon::take_over).await?),
-        Call::Events => Answer::json(&daemon.events().snapshot()),
+        Call::Events => Reply::json(&daemon.events().snapshot()),
         Call::Backend(mountpoint) => metrics::superblock(&daemon, &mountpoint),
         Call::Mount(at, request) => mounted(blocking(&daemon, move |it| it.mount_request(&at, &request)).await?),
         Call::Remount(at, request) => mounted(blocking(&daemon, move |it| it.remount_request(&at, &request)).await?),
@@ -359,20 +364,21 @@ async fn carry_out(daemon: Daemon, call: Call) -> Result<Answer, Refusal> {
         Call::Profile(id) => metrics::profile(&daemon, id.as_deref()).await,
         Call::SetTrace(enable) => {
             TRACE.record(enable);
-            Ok(Answer::Nothing)
+            Ok(Reply::NoContent)
         }
         Call::Trace => {
-            let report = tokio::task::spawn_blocking(|| Answer::json(&TRACE.report())).await;
-            report.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))?
+            let report = tokio::task::spawn_blocking(|| Reply::json(&TRACE.report())).await;
+            report
+                .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))?
         }
         Call::Inflight => match daemon.inflight() {
-            none if none.is_empty() => Ok(Answer::Nothing),
-            some => Answer::json(&some),
+            none if none.is_empty() => Ok(Reply::NoContent),
+            some => Reply::json(&some),
         },
         Call::Config(id) => metrics::config(&daemon, id.as_deref()),
         Call::SetConfig(id, values) => metrics::set_config(&daemon, id.as_deref(), &values),
         Call::PutBlob | Call::DeleteBlob => {
-            Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "BlobObjects(DaemonAbnormal(Unsupported))"))
+            Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "BlobObjects(DaemonAbnormal(Unsupported))"))
         }
     }
 }

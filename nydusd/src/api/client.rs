@@ -14,15 +14,15 @@ use tokio::net::UnixStream;
 
 use super::address::Address;
 use super::types::{
-    AccessPattern, BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FileMetrics, FsMetrics,
-    Inflight, MountRequest, PrefetchMetrics, TraceChange,
+    AccessPattern, BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FsMetrics, Inflight,
+    MountRequest, PrefetchMetrics, TraceChange,
 };
 
 /// The default timeout of a call.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// In bytes. The per-file metrics of a large image are long.
-const MAX_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_SIZE: usize = 64 << 20;
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ impl ClientError {
     }
 
     /// Returns whether connecting to the socket failed.
-    pub fn nobody_there(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Connect { .. })
     }
 }
@@ -128,55 +128,50 @@ impl Client {
     /// Changes the log level: `off`, `error`, `warn`, `info`, `debug`, `trace`.
     pub async fn set_log_level(&self, level: &str) -> Result<(), ClientError> {
         let body = DaemonChange { log_level: level.to_owned() };
-        self.order(Method::PUT, "/api/v1/daemon", json(&body)).await
+        self.send(Method::PUT, "/api/v1/daemon", json(&body)).await
     }
 
     /// Moves the daemon from READY to RUNNING.
     pub async fn start(&self) -> Result<(), ClientError> {
-        self.order(Method::PUT, "/api/v1/daemon/start", Bytes::new()).await
+        self.send(Method::PUT, "/api/v1/daemon/start", Bytes::new()).await
     }
 
     /// Makes the daemon exit without unmounting.
     pub async fn exit(&self) -> Result<(), ClientError> {
-        self.order(Method::PUT, "/api/v1/daemon/exit", Bytes::new()).await
+        self.send(Method::PUT, "/api/v1/daemon/exit", Bytes::new()).await
     }
 
     /// Makes the daemon send its state to the supervisor.
     pub async fn send_fd(&self) -> Result<(), ClientError> {
-        self.order(Method::PUT, "/api/v1/daemon/fuse/sendfd", Bytes::new()).await
+        self.send(Method::PUT, "/api/v1/daemon/fuse/sendfd", Bytes::new()).await
     }
 
     /// Makes the daemon load its state from the supervisor.
     pub async fn take_over(&self) -> Result<(), ClientError> {
-        self.order(Method::PUT, "/api/v1/daemon/fuse/takeover", Bytes::new()).await
+        self.send(Method::PUT, "/api/v1/daemon/fuse/takeover", Bytes::new()).await
     }
 
     /// Mounts an image at a path inside the daemon's tree.
     pub async fn mount(&self, mountpoint: &str, request: &MountRequest) -> Result<(), ClientError> {
         let path = with_query("/api/v1/mount", &[("mountpoint", mountpoint)]);
-        self.order(Method::POST, &path, json(request)).await
+        self.send(Method::POST, &path, json(request)).await
     }
 
     /// Replaces the image at `mountpoint`.
     pub async fn remount(&self, mountpoint: &str, request: &MountRequest) -> Result<(), ClientError> {
         let path = with_query("/api/v1/mount", &[("mountpoint", mountpoint)]);
-        self.order(Method::PUT, &path, json(request)).await
+        self.send(Method::PUT, &path, json(request)).await
     }
 
     /// Unmounts the image at `mountpoint`.
     pub async fn umount(&self, mountpoint: &str) -> Result<(), ClientError> {
         let path = with_query("/api/v1/mount", &[("mountpoint", mountpoint)]);
-        self.order(Method::DELETE, &path, Bytes::new()).await
+        self.send(Method::DELETE, &path, Bytes::new()).await
     }
 
     /// Returns the counters of a mount. `id` may be omitted if there is only one.
     pub async fn fs_metrics(&self, id: Option<&str>) -> Result<FsMetrics, ClientError> {
         self.get(&with_id("/api/v1/metrics", id)).await
-    }
-
-    /// Returns the counters per inode.
-    pub async fn files_metrics(&self, id: Option<&str>) -> Result<BTreeMap<String, FileMetrics>, ClientError> {
-        self.get(&with_id("/api/v1/metrics/files", id)).await
     }
 
     /// Returns the first access to each file.
@@ -203,7 +198,7 @@ impl Client {
     pub async fn inflight(&self) -> Result<Vec<Inflight>, ClientError> {
         let path = "/api/v1/metrics/inflight";
         let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
-        if body.is_empty() { Ok(Vec::new()) } else { self.understand(Method::GET, path, &body) }
+        if body.is_empty() { Ok(Vec::new()) } else { self.parse(Method::GET, path, &body) }
     }
 
     /// Returns the recent errors.
@@ -218,17 +213,17 @@ impl Client {
 
     /// Changes runtime settings of a mount, such as `registry_auth` (base64 of `user:password`).
     pub async fn set_config(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> Result<(), ClientError> {
-        self.order(Method::PUT, &with_id("/api/v1/config", id), json(values)).await
+        self.send(Method::PUT, &with_id("/api/v1/config", id), json(values)).await
     }
 
     /// Returns the files in an image's startup profile, in the format of `nydusify optimize --prefetch-files`.
-    pub async fn learned_files(&self, id: Option<&str>) -> Result<Value, ClientError> {
+    pub async fn profile(&self, id: Option<&str>) -> Result<Value, ClientError> {
         self.get(&with_id("/api/v1/profile", id)).await
     }
 
     /// Starts or stops tracing reads.
     pub async fn record_trace(&self, enable: bool) -> Result<(), ClientError> {
-        self.order(Method::PUT, "/api/v1/trace", json(&TraceChange { enable })).await
+        self.send(Method::PUT, "/api/v1/trace", json(&TraceChange { enable })).await
     }
 
     /// Returns the trace events; `otherData` has the totals.
@@ -238,20 +233,20 @@ impl Client {
 
     /// Sends any request and returns the JSON response, or `Null` for an empty one.
     pub async fn raw(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ClientError> {
-        let (_, answer) = self.call(method.clone(), path, body).await?;
-        if answer.is_empty() { Ok(Value::Null) } else { self.understand(method, path, &answer) }
+        let (_, body) = self.call(method.clone(), path, body).await?;
+        if body.is_empty() { Ok(Value::Null) } else { self.parse(method, path, &body) }
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
-        self.understand(Method::GET, path, &body)
+        self.parse(Method::GET, path, &body)
     }
 
-    async fn order(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
+    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
         self.call(method, path, body).await.map(drop)
     }
 
-    fn understand<T: DeserializeOwned>(&self, method: Method, path: &str, body: &[u8]) -> Result<T, ClientError> {
+    fn parse<T: DeserializeOwned>(&self, method: Method, path: &str, body: &[u8]) -> Result<T, ClientError> {
         serde_json::from_slice(body).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
     }
 
@@ -283,17 +278,18 @@ impl Client {
             .body(Full::new(body))
             .map_err(|error| broken(error.into()))?;
         // The connection is polled together with the call, and dropped with it.
-        let answer = async {
+        let reply = async {
             let response = sender.send_request(request).await.map_err(|error| broken(error.into()))?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await.map_err(broken)?.to_bytes();
+            let body =
+                Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await.map_err(broken)?.to_bytes();
             Ok::<_, ClientError>((status, body))
         };
-        tokio::pin!(connection, answer);
+        tokio::pin!(connection, reply);
         let (status, body) = tokio::select! {
-            answer = &mut answer => answer?,
+            reply = &mut reply => reply?,
             // The daemon may close the connection right after its response, which is still buffered.
-            _ = &mut connection => answer.await?,
+            _ = &mut connection => reply.await?,
         };
         if status.is_success() {
             return Ok((status, body));
@@ -310,7 +306,7 @@ fn json<T: serde::Serialize>(value: &T) -> Bytes {
     serde_json::to_vec(value).expect("these types have only string keys").into()
 }
 
-fn with_id(path: &str, id: Option<&str>) -> String {
+pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
     match id {
         Some(id) => with_query(path, &[("id", id)]),
         None => path.to_owned(),
@@ -347,7 +343,7 @@ mod tests {
     #[tokio::test]
     async fn a_socket_without_a_listener_is_named() {
         let error = Client::new("/nonexistent/api.sock").info().await.unwrap_err();
-        assert!(error.nobody_there());
+        assert!(error.is_unreachable());
         assert!(error.to_string().contains("/nonexistent/api.sock"), "{error}");
     }
 }

@@ -15,10 +15,10 @@ use super::schema::{FileCache, V1, V2};
 use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs};
 
 /// In bytes.
-const MAX_BATCH: u64 = 0x1000_0000;
+const MAX_BATCH_SIZE: u64 = 0x1000_0000;
 
 /// The key names of a dialect, for errors.
-struct Names {
+struct KeyNames {
     backend: &'static str,
     cache: &'static str,
     filecache: &'static str,
@@ -26,11 +26,11 @@ struct Names {
     batch: &'static str,
     prefetch: &'static str,
     /// The keys for threads and batch size in the prefetch table.
-    prefetched: [&'static str; 2],
+    prefetch_keys: [&'static str; 2],
     deadline: &'static str,
 }
 
-impl Names {
+impl KeyNames {
     fn of(dialect: Dialect) -> Self {
         match dialect {
             Dialect::V1 => Self {
@@ -40,7 +40,7 @@ impl Names {
                 mode: "mode",
                 batch: "amplify_io",
                 prefetch: "fs_prefetch",
-                prefetched: ["threads_count", "merging_size"],
+                prefetch_keys: ["threads_count", "merging_size"],
                 deadline: "read_deadline",
             },
             Dialect::V2 => Self {
@@ -50,7 +50,7 @@ impl Names {
                 mode: "rafs.mode",
                 batch: "rafs.batch_size",
                 prefetch: "rafs.prefetch",
-                prefetched: ["threads", "batch_size"],
+                prefetch_keys: ["threads", "batch_size"],
                 deadline: "rafs.read_deadline",
             },
         }
@@ -64,14 +64,14 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let mut ignored = Vec::new();
     match (map.get("version"), map.get("device")) {
         (Some(_), _) => {
-            let v2: V2 = typed(document, "")?;
-            unknown("", document, &kept(&v2), &mut ignored);
-            checked(v2, Dialect::V2, ignored)
+            let v2: V2 = deserialize_at(document, "")?;
+            collect_unknown("", document, &round_trip(&v2), &mut ignored);
+            validate(v2, Dialect::V2, ignored)
         }
         (None, Some(_)) => {
-            let v1: V1 = typed(document, "")?;
-            unknown("", document, &kept(&v1), &mut ignored);
-            checked(v1.into(), Dialect::V1, ignored)
+            let v1: V1 = deserialize_at(document, "")?;
+            collect_unknown("", document, &round_trip(&v1), &mut ignored);
+            validate(v1.into(), Dialect::V1, ignored)
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
             "type",
@@ -82,23 +82,23 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
 }
 
 /// Validates every value; errors use the key names of `dialect`.
-fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
+fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
     if given.version != 2 {
         return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
     }
-    let names = Names::of(dialect);
+    let names = KeyNames::of(dialect);
     let missing = |key: &str| ConfigError::key(key, "is missing: a mount needs it");
-    let place = given.backend.ok_or_else(|| missing("backend"))?;
+    let section = given.backend.ok_or_else(|| missing("backend"))?;
     let at = match dialect {
         Dialect::V1 => "device.backend.config".to_owned(),
-        Dialect::V2 => format!("backend.{}", place.kind),
+        Dialect::V2 => format!("backend.{}", section.kind),
     };
     let empty = json!({});
-    let table = place.tables.get(&place.kind).filter(|table| !table.is_null()).unwrap_or(&empty);
-    let backend = backend(&place.kind, names.backend, table, &at, &mut ignored)?;
+    let table = section.tables.get(&section.kind).filter(|table| !table.is_null()).unwrap_or(&empty);
+    let backend = backend(&section.kind, names.backend, table, &at, &mut ignored)?;
     let known = ["localdisk", "localfs", "oss", "s3", "registry", "http-proxy"];
     ignored
-        .extend(place.tables.keys().filter(|key| !known.contains(&key.as_str())).map(|key| format!("backend.{key}")));
+        .extend(section.tables.keys().filter(|key| !known.contains(&key.as_str())).map(|key| format!("backend.{key}")));
     let cache = given.cache.ok_or_else(|| missing("cache"))?;
     let kind = cache_kind(&cache.kind, names.cache)?;
     let rafs = given.rafs.ok_or_else(|| missing("rafs"))?;
@@ -121,7 +121,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
                 prefetch_all: wanted.prefetch_all,
                 stream: wanted.stream_prefetch,
             },
-            names.prefetched,
+            names.prefetch_keys,
         )?,
     };
     let config = Config {
@@ -152,7 +152,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
 }
 
 /// Deserializes a value; an error names the key's path below `at`.
-fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
+fn deserialize_at<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
     let typed: T = serde_path_to_error::deserialize(value).map_err(|error| {
         let inner = error.path().to_string();
         let why = without_value(&error.into_inner().to_string());
@@ -163,24 +163,24 @@ fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, 
         };
         ConfigError::Key { key: join(at, &inner), why }
     })?;
-    no_lists(at, value, &kept(&typed))?;
+    reject_lists(at, value, &round_trip(&typed))?;
     Ok(typed)
 }
 
-/// Rejects a list in place of a table: serde would take it for the table's values in order.
-fn no_lists(at: &str, given: &Value, kept: &Value) -> Result<(), ConfigError> {
-    match (given, kept) {
+/// Rejects a list in section of a table: serde would take it for the table's values in order.
+fn reject_lists(at: &str, given: &Value, known: &Value) -> Result<(), ConfigError> {
+    match (given, known) {
         (Value::Array(_), Value::Object(_)) => {
             let key = if at.is_empty() { "." } else { at };
             Err(ConfigError::key(key, "is a list: expected a table"))
         }
-        (Value::Object(given), Value::Object(kept)) => given
+        (Value::Object(given), Value::Object(known)) => given
             .iter()
-            .filter_map(|(key, value)| Some((key, value, kept.get(key)?)))
-            .try_for_each(|(key, value, kept)| no_lists(&join(at, key), value, kept)),
-        (Value::Array(given), Value::Array(kept)) => {
-            let mut items = given.iter().zip(kept).enumerate();
-            items.try_for_each(|(index, (value, kept))| no_lists(&format!("{at}[{index}]"), value, kept))
+            .filter_map(|(key, value)| Some((key, value, known.get(key)?)))
+            .try_for_each(|(key, value, known)| reject_lists(&join(at, key), value, known)),
+        (Value::Array(given), Value::Array(known)) => {
+            let mut items = given.iter().zip(known).enumerate();
+            items.try_for_each(|(index, (value, known))| reject_lists(&format!("{at}[{index}]"), value, known))
         }
         _ => Ok(()),
     }
@@ -194,25 +194,25 @@ fn join(parent: &str, child: &str) -> String {
     }
 }
 
-fn kept<T: Serialize>(typed: &T) -> Value {
+fn round_trip<T: Serialize>(typed: &T) -> Value {
     serde_json::to_value(typed).unwrap_or_default()
 }
 
-/// Collects the paths of keys in `given` that are not in `kept`.
-fn unknown(at: &str, given: &Value, kept: &Value, found: &mut Vec<String>) {
-    match (given, kept) {
-        (Value::Object(given), Value::Object(kept)) => {
+/// Collects the paths of keys in `given` that are not in `known`.
+fn collect_unknown(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
+    match (given, known) {
+        (Value::Object(given), Value::Object(known)) => {
             for (key, value) in given {
-                match kept.get(key) {
-                    Some(kept) => unknown(&join(at, key), value, kept, found),
+                match known.get(key) {
+                    Some(known) => collect_unknown(&join(at, key), value, known, found),
                     None if value.is_null() => {}
                     None => found.push(join(at, key)),
                 }
             }
         }
-        (Value::Array(given), Value::Array(kept)) => {
-            for (index, (value, kept)) in given.iter().zip(kept).enumerate() {
-                unknown(&format!("{at}[{index}]"), value, kept, found);
+        (Value::Array(given), Value::Array(known)) => {
+            for (index, (value, known)) in given.iter().zip(known).enumerate() {
+                collect_unknown(&format!("{at}[{index}]"), value, known, found);
             }
         }
         _ => {}
@@ -233,8 +233,8 @@ fn backend(
     }
     // Deserializing the tagged enum would lose the path of a wrong key.
     let backend = match kind {
-        "localfs" => Backend::LocalFs(typed(table, at)?),
-        "registry" => Backend::Registry(typed(table, at)?),
+        "localfs" => Backend::LocalFs(deserialize_at(table, at)?),
+        "registry" => Backend::Registry(deserialize_at(table, at)?),
         _ => Backend::from_parts(kind, table.clone()).map_err(|error| ConfigError::key(kind_key, error.to_string()))?,
     };
     if let Backend::Registry(registry) = &backend {
@@ -278,10 +278,10 @@ fn mode(mode: String, key: &str) -> Result<String, ConfigError> {
 }
 
 fn batch(size: u64, key: &str) -> Result<u64, ConfigError> {
-    if size <= MAX_BATCH {
+    if size <= MAX_BATCH_SIZE {
         Ok(size)
     } else {
-        Err(ConfigError::key(key, format!("{size} is too large: at most {MAX_BATCH} bytes (256 MiB)")))
+        Err(ConfigError::key(key, format!("{size} is too large: at most {MAX_BATCH_SIZE} bytes (256 MiB)")))
     }
 }
 

@@ -73,15 +73,15 @@ mod tests {
 
     #[test]
     fn a_mirror_that_cannot_be_asked_is_found_before_anybody_reads() {
-        let told = |mirror: serde_json::Value| {
+        let validate_mirror = |mirror: serde_json::Value| {
             let table = serde_json::json!({ "mirrors": [{ "host": "http://good:1" }, mirror] });
             check(&serde_json::from_value(table).unwrap(), "backend.registry").map_err(|error| error.to_string())
         };
         for host in ["127.0.0.1:4001", "localhost:4001", "mirror", "https://mirror/"] {
-            assert_eq!(told(serde_json::json!({ "host": host })), Ok(()), "{host}");
+            assert_eq!(validate_mirror(serde_json::json!({ "host": host })), Ok(()), "{host}");
         }
         for (key, value) in [("host", "ftp://mirror"), ("host", ""), ("host", "http://"), ("ping_url", "http://")] {
-            let error = told(serde_json::json!({ "host": "mirror:1", key: value })).unwrap_err();
+            let error = validate_mirror(serde_json::json!({ "host": "mirror:1", key: value })).unwrap_err();
             assert!(error.contains(&format!("`backend.registry.mirrors[1].{key}`")), "{error}");
         }
     }

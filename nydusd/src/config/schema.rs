@@ -77,7 +77,7 @@ pub(super) struct V1Prefetch {
     #[serde(default)]
     pub(super) bandwidth_rate: u32,
     // As upstream: true in version 1, false in version 2.
-    #[serde(default = "yes")]
+    #[serde(default = "enabled")]
     pub(super) prefetch_all: bool,
     #[serde(default)]
     pub(super) stream_prefetch: bool,
@@ -128,7 +128,7 @@ pub(super) struct V2Cache {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct FileCache {
-    #[serde(default = "here")]
+    #[serde(default = "current_dir")]
     pub(super) work_dir: String,
     #[serde(default)]
     pub(super) disable_indexed_map: bool,
@@ -184,7 +184,7 @@ fn direct() -> String {
     "direct".to_owned()
 }
 
-fn here() -> String {
+fn current_dir() -> String {
     ".".to_owned()
 }
 
@@ -196,7 +196,7 @@ fn eight() -> usize {
     8
 }
 
-fn yes() -> bool {
+fn enabled() -> bool {
     true
 }
 

@@ -82,8 +82,8 @@ impl Template {
     pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
         };
         table.insert(key.to_owned(), value.into());
     }
@@ -92,8 +92,8 @@ impl Template {
     pub fn remove_backend(&mut self, key: &str) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
         };
         table.remove(key);
     }
@@ -101,8 +101,8 @@ impl Template {
     /// Sets the instance id.
     pub fn set_id(&mut self, id: &str) {
         let parent = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device"]),
-            Dialect::V2 => descend(&mut self.document, &[]),
+            Dialect::V1 => table_mut(&mut self.document, &["device"]),
+            Dialect::V2 => table_mut(&mut self.document, &[]),
         };
         parent.insert("id".to_owned(), json!(id));
     }
@@ -110,13 +110,13 @@ impl Template {
     /// Sets the directory of the cache files.
     pub fn set_work_dir(&mut self, dir: &Path) {
         let cache = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "cache", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["cache", "filecache"]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "cache", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["cache", "filecache"]),
         };
         cache.insert("work_dir".to_owned(), json!(dir.to_string_lossy()));
         let cache = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "cache"]),
-            Dialect::V2 => descend(&mut self.document, &["cache"]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "cache"]),
+            Dialect::V2 => table_mut(&mut self.document, &["cache"]),
         };
         let blank = cache.get("type").and_then(Value::as_str).is_none_or(str::is_empty);
         if blank {
@@ -137,14 +137,14 @@ impl Template {
     pub fn set_mirror_header(&mut self, name: &str, value: &str, only_present: bool) {
         let kind = self.backend_kind().to_owned();
         let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
         };
         let Some(mirrors) = table.get_mut("mirrors").and_then(Value::as_array_mut) else {
             return;
         };
         for mirror in mirrors {
-            let headers = descend(mirror, &["headers"]);
+            let headers = table_mut(mirror, &["headers"]);
             let present = headers.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
             match present {
                 Some(key) => drop(headers.insert(key, json!(value))),
@@ -170,13 +170,13 @@ impl Template {
 }
 
 /// Returns the table at `path`, creating or replacing entries that are not tables.
-fn descend<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
+fn table_mut<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
     let Value::Object(map) = value else { unreachable!("made an object above") };
     match path {
         [] => map,
-        [first, rest @ ..] => descend(map.entry(*first).or_insert(Value::Null), rest),
+        [first, rest @ ..] => table_mut(map.entry(*first).or_insert(Value::Null), rest),
     }
 }

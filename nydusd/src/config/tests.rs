@@ -65,14 +65,14 @@ fn a_filled_template_keeps_every_key_it_had() {
     template.set_id("/17");
     template.set_work_dir(Path::new("/other/cache"));
     template.set_mirror_header("x-dragonfly-registry", "https://registry.example:5000", true);
-    let mut want: Value = serde_json::from_str(GUIDE).unwrap();
-    want["device"]["backend"]["config"]["host"] = json!("registry.example:5000");
-    want["device"]["backend"]["config"]["repo"] = json!("library/python");
-    want["device"]["id"] = json!("/17");
-    want["device"]["cache"]["config"]["work_dir"] = json!("/other/cache");
-    want["device"]["backend"]["config"]["mirrors"][0]["headers"]["X-Dragonfly-Registry"] =
+    let mut expected: Value = serde_json::from_str(GUIDE).unwrap();
+    expected["device"]["backend"]["config"]["host"] = json!("registry.example:5000");
+    expected["device"]["backend"]["config"]["repo"] = json!("library/python");
+    expected["device"]["id"] = json!("/17");
+    expected["device"]["cache"]["config"]["work_dir"] = json!("/other/cache");
+    expected["device"]["backend"]["config"]["mirrors"][0]["headers"]["X-Dragonfly-Registry"] =
         json!("https://registry.example:5000");
-    assert_eq!(template.document(), &want);
+    assert_eq!(template.document(), &expected);
     let again = parse(&template.to_json()).unwrap().config;
     again.ready_to_mount().unwrap();
     assert_eq!(again.id, "/17");

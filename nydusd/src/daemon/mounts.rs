@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError};
 use nydus_registry::CredentialSource;
 use serde_json::Value;
 
-use super::{Daemon, DaemonError, TURN, lock};
+use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT, lock};
 use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
 use crate::config::{self, CacheKind, Config, Extensions};
@@ -17,7 +17,7 @@ use crate::reader::Store;
 impl Daemon {
     /// Mounts the image of an API request. Blocks.
     pub fn mount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
+        let _guard = self.lock_mountpoint(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_some() {
             return Err(TreeError::Exists.into());
         }
@@ -37,13 +37,13 @@ impl Daemon {
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
-        self.revoke(&changed);
+        self.invalidate(&changed);
         Ok(())
     }
 
     /// Replaces a mounted image. Blocks.
     pub fn remount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
+        let _guard = self.lock_mountpoint(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_none() {
             return Err(TreeError::Missing.into());
         }
@@ -59,13 +59,13 @@ impl Daemon {
 
     /// Unmounts an image. Blocks while the kernel invalidates its names.
     pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
+        let _guard = self.lock_mountpoint(mountpoint)?;
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         instance.as_deref().inspect(|instance| instance.stop());
         let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
         lock(&self.0.dynamic).remove(mounted_as);
-        lock(&self.0.answers).remove(mounted_as);
-        self.revoke(&changed);
+        lock(&self.0.responses).remove(mounted_as);
+        self.invalidate(&changed);
         tracing::info!(mountpoint, "unmounted");
         Ok(())
     }
@@ -79,23 +79,23 @@ impl Daemon {
     pub(super) fn open_in(&self, spec: Spec, store: &Store) -> Result<Instance, DaemonError> {
         let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
         let instance = Instance::open(spec, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
-        lock(&self.0.certificates).remember(&instance.spec().config);
+        lock(&self.0.certificates).save(&instance.spec().config);
         Ok(instance)
     }
 
     /// Returns an image's source of credentials and alternatives. Its responses are saved for a successor.
     fn renewal(&self, source: &BackendSource, mountpoint: &str) -> CredentialSource {
-        let inherited = lock(&self.0.answers).get(mountpoint).cloned().unwrap_or_default();
+        let inherited = lock(&self.0.responses).get(mountpoint).cloned().unwrap_or_default();
         let (daemon, image) = (Arc::downgrade(&self.0), mountpoint.to_owned());
-        let keep = move |question: &str, answer: &Value| {
+        let on_response = move |key: &str, response: &Value| {
             let Some(daemon) = daemon.upgrade().filter(|daemon| daemon.namespace.get(&image).is_some()) else { return };
             let before =
-                lock(&daemon.answers).entry(image.clone()).or_default().insert(question.to_owned(), answer.clone());
-            if before.as_ref() != Some(answer) {
-                daemon.namespace.record_again();
+                lock(&daemon.responses).entry(image.clone()).or_default().insert(key.to_owned(), response.clone());
+            if before.as_ref() != Some(response) {
+                daemon.namespace.save();
             }
         };
-        source.of_mount_with(mountpoint, inherited, Box::new(keep))
+        source.of_mount_with(mountpoint, inherited, Box::new(on_response))
     }
 
     /// Returns the store of a cache directory, shared by all images that use it.
@@ -122,29 +122,29 @@ impl Daemon {
     }
 
     /// Locks a mountpoint for one operation.
-    fn changing(&self, mountpoint: &str) -> Result<Changing<'_>, DaemonError> {
+    fn lock_mountpoint(&self, mountpoint: &str) -> Result<MountpointGuard<'_>, DaemonError> {
         let key = components(mountpoint)?.join(std::ffi::OsStr::new("/")).to_string_lossy().into_owned();
-        let changing = lock(&self.0.changing);
+        let busy = lock(&self.0.busy_mountpoints);
         // A retried call waits for the first one, and then sees its result.
-        let free = self.0.changed.wait_timeout_while(changing, TURN, |changing| changing.contains(&key));
-        let (mut changing, waited) = free.unwrap_or_else(PoisonError::into_inner);
+        let free = self.0.changed.wait_timeout_while(busy, MOUNTPOINT_LOCK_TIMEOUT, |busy| busy.contains(&key));
+        let (mut busy, waited) = free.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             return Err(DaemonError::Busy(mountpoint.to_owned()));
         }
-        changing.insert(key.clone());
-        Ok(Changing { daemon: self, key })
+        busy.insert(key.clone());
+        Ok(MountpointGuard { daemon: self, key })
     }
 }
 
 /// Unlocks a mountpoint when dropped.
-struct Changing<'a> {
+struct MountpointGuard<'a> {
     daemon: &'a Daemon,
     key: String,
 }
 
-impl Drop for Changing<'_> {
+impl Drop for MountpointGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.daemon.0.changing).remove(&self.key);
+        lock(&self.daemon.0.busy_mountpoints).remove(&self.key);
         self.daemon.0.changed.notify_all();
     }
 }

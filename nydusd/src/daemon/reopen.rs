@@ -21,10 +21,10 @@ use crate::instance::{Instance, InstanceError};
 use crate::reader::Store;
 
 /// The first and the longest delay between attempts.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// The path prefix of in-memory copies.
-const COPIES: &str = "/proc/self/fd/";
+const COPY_PREFIX: &str = "/proc/self/fd/";
 
 /// The contents of the images' CA files, by path.
 #[derive(Debug, Default)]
@@ -36,8 +36,8 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Saves the CA files of an opened image.
-    pub(super) fn remember(&mut self, config: &Config) {
-        for path in ca_files(config).iter().filter(|path| !path.starts_with(COPIES)) {
+    pub(super) fn save(&mut self, config: &Config) {
+        for path in ca_files(config).iter().filter(|path| !path.starts_with(COPY_PREFIX)) {
             match input::read(path.as_ref(), input::MAX_LIST) {
                 Ok(pem) => drop(self.contents.insert(path.clone(), String::from_utf8_lossy(&pem).into_owned())),
                 Err(error) => tracing::debug!(path, %error, "cannot keep a CA file for a successor"),
@@ -53,7 +53,7 @@ impl Certificates {
             copy.write_all(pem.as_bytes())?;
             self.copies.insert(path.to_owned(), copy);
         }
-        Ok(format!("{COPIES}{}", self.copies[path].as_raw_fd()))
+        Ok(format!("{COPY_PREFIX}{}", self.copies[path].as_raw_fd()))
     }
 }
 
@@ -84,7 +84,7 @@ impl Daemon {
         let (opened, left) = (Mutex::new(Vec::new()), Mutex::new(images.iter()));
         let open = || {
             while let Some(image) = { lock(&left).next() } {
-                let (instance, complete) = match self.open_as_far_as_possible(image) {
+                let (instance, complete) = match self.open_best_effort(image) {
                     Ok((instance, complete)) => (Some(instance), complete),
                     Err(error) => {
                         tracing::error!(mount = image.mount().0, %error, "cannot reopen image after failover; its reads fail until a retry succeeds");
@@ -105,17 +105,17 @@ impl Daemon {
     }
 
     /// Retries the incomplete images in the background.
-    pub(super) fn keep_reopening(&self, mut images: Vec<Reopened>) -> io::Result<()> {
+    pub(super) fn retry_in_background(&self, mut images: Vec<Reopened>) -> io::Result<()> {
         images.retain(|image| !image.complete);
         if images.is_empty() {
             return Ok(());
         }
         let daemon = self.clone();
         let retry = move || {
-            let mut pause = PAUSES.0;
+            let mut pause = BACKOFF.0;
             while !images.is_empty() {
                 std::thread::sleep(pause);
-                pause = (pause * 2).min(PAUSES.1);
+                pause = (pause * 2).min(BACKOFF.1);
                 images.retain_mut(|image| {
                     let retried = daemon.retry(image);
                     retried.inspect_err(|error| tracing::debug!(%error, "cannot reopen image")).unwrap_or(true)
@@ -132,17 +132,17 @@ impl Daemon {
         }
         if old.instance.is_some() {
             // Fails early, without reading the bootstrap, if something is still missing.
-            let (spec, _) = old.image.recipe()?.spec()?;
+            let (spec, _) = old.image.saved_spec()?.spec()?;
             self.store(&spec.config)?;
             for path in ca_files(&spec.config) {
                 lock(&self.0.certificates).copy(path).map(drop).or_else(|_| std::fs::metadata(path).map(drop))?;
             }
         }
-        let (instance, complete) = self.open_as_far_as_possible(&old.image)?;
+        let (instance, complete) = self.open_best_effort(&old.image)?;
         if old.instance.is_some() && !complete {
             return Ok(true);
         }
-        self.apply_changed_values(&instance);
+        self.apply_runtime_settings(&instance);
         if !self.0.namespace.reopened(old.mount(), old.instance.as_ref(), instance.clone()) {
             return Ok(false);
         }
@@ -153,8 +153,8 @@ impl Daemon {
     }
 
     /// Opens an image, without its cache directory or CA files if necessary. Also returns whether it is complete.
-    fn open_as_far_as_possible(&self, image: &Image) -> anyhow::Result<(Arc<Instance>, bool)> {
-        let (spec, extensions) = image.recipe()?.spec()?;
+    fn open_best_effort(&self, image: &Image) -> anyhow::Result<(Arc<Instance>, bool)> {
+        let (spec, extensions) = image.saved_spec()?.spec()?;
         let mountpoint = &spec.mountpoint;
         let mut complete = true;
         let store = self.store(&spec.config).unwrap_or_else(|error| {

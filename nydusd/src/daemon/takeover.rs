@@ -13,7 +13,7 @@ use crate::fuse::requests::Requests;
 use crate::sys::mount;
 
 /// Milliseconds that a request may exceed its deadline.
-const GRACE: u64 = 5_000;
+const GRACE_MS: u64 = 5_000;
 
 /// What a daemon does on SIGTERM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,18 +30,18 @@ pub enum Termination {
 impl Inherited {
     /// Makes `daemon` serve this state, and blocks until it does. Fails if the state cannot be read.
     pub fn take_over(self, daemon: &Daemon, apisock: Option<&Path>) -> Result<(), DaemonError> {
-        daemon.succeed(self.0, apisock.map(holder_socket))
+        daemon.resume(self.0, apisock.map(holder_socket))
     }
 }
 
 impl Daemon {
     /// Starts the holder, without which readers get errors when this daemon dies. Fails if there is no session.
-    pub fn provide_for_death(&self, apisock: Option<&Path>) -> io::Result<()> {
+    pub fn start_holder(&self, apisock: Option<&Path>) -> io::Result<()> {
         let session = self.state().session.clone();
         let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
         let (device, requests) =
             session.inheritance().ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
-        self.record_in(requests);
+        self.save_changes_to(requests);
         let link = Link::start(device, requests, apisock.map(holder_socket), self.0.settings.supervisor.is_none())?;
         // Set once, here or in `resume`.
         self.0.link.get_or_init(|| link);
@@ -49,7 +49,7 @@ impl Daemon {
     }
 
     /// Takes over from a dead daemon: INIT to RUNNING. Fails if its state cannot be read. Images that cannot be opened are retried.
-    fn succeed(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
+    fn resume(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
         let failed = |source| DaemonError::Kernel { mountpoint: mountpoint.clone(), source };
@@ -59,11 +59,11 @@ impl Daemon {
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
         *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
         lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
-        *lock(&self.0.answers) = std::mem::take(&mut saved.answers);
+        *lock(&self.0.responses) = std::mem::take(&mut saved.responses);
         let reopened = self.reopen(&saved.images);
         let mounts: HashMap<_, _> =
             reopened.iter().filter_map(|image| Some((image.mount(), image.instance.clone()?))).collect();
-        mounts.values().for_each(|instance| self.apply_changed_values(instance));
+        mounts.values().for_each(|instance| self.apply_runtime_settings(instance));
         if inherited.extended {
             requests.extend();
         }
@@ -79,8 +79,8 @@ impl Daemon {
             state.session = Some(Arc::new(session));
             state.reported = DaemonState::Running;
         }
-        self.0.serves.notify_one();
-        self.record_in(&requests);
+        self.0.session_started.notify_one();
+        self.save_changes_to(&requests);
         let starts = self.0.settings.supervisor.is_none();
         let link = Link::resume(inherited, &requests, holder, starts).map_err(failed)?;
         self.0.link.get_or_init(|| link);
@@ -88,20 +88,20 @@ impl Daemon {
         for instance in self.0.namespace.all() {
             instance.start_prefetch(&self.0.runtime);
         }
-        if let Err(error) = self.keep_reopening(reopened) {
+        if let Err(error) = self.retry_in_background(reopened) {
             tracing::error!(%error, "cannot retry the images that were not reopened");
         }
         // Some of these may be invalidated already.
-        let mut changed = self.0.namespace.unrevoked();
+        let mut changed = self.0.namespace.stale_names();
         // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay cached, because the
         // supervisor stats the mount of a dead nydusd.
         changed.extend(starts.then(Changed::root));
-        self.revoke(&changed);
+        self.invalidate(&changed);
         Ok(())
     }
 
     /// Reports to the holder that this daemon serves, its API included.
-    pub fn confirm_succession(&self) {
+    pub fn confirm_takeover(&self) {
         if let Some(link) = self.0.link.get() {
             link.serving();
         }
@@ -112,7 +112,7 @@ impl Daemon {
         let Some(link) = self.0.link.get().filter(|_| self.0.settings.supervisor.is_none()) else {
             return Termination::Stop;
         };
-        let is_used = mount::is_below_an_overlay(&self.0.settings.session.mountpoint).unwrap_or_else(|error| {
+        let is_used = mount::is_used_by_overlay(&self.0.settings.session.mountpoint).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the mount tables; assuming that containers use the images");
             true
         });
@@ -141,26 +141,26 @@ impl Daemon {
     }
 
     /// Sends the holder's socket path to the supervisor.
-    pub(super) fn inform(&self, supervisor: &Path) -> Result<(), DaemonError> {
+    pub(super) fn send_to_supervisor(&self, supervisor: &Path) -> Result<(), DaemonError> {
         let link = self.0.link.get().ok_or(DaemonError::Unsupported)?;
         let holder = link.path().ok_or(DaemonError::Unsupported)?;
         supervisor::send(supervisor, holder, link.layout()).map_err(|error| self.failed(error))
     }
 
     /// Receives the holder's socket path from the supervisor: INIT to READY.
-    pub(super) fn prepare_to_succeed(&self, supervisor: &Path) -> Result<(), DaemonError> {
+    pub(super) fn prepare_takeover(&self, supervisor: &Path) -> Result<(), DaemonError> {
         let holder = supervisor::receive(supervisor).map_err(|error| self.failed(error))?;
-        *lock(&self.0.awaited) = Some(holder);
+        *lock(&self.0.takeover_socket) = Some(holder);
         self.state().reported = DaemonState::Ready;
         Ok(())
     }
 
     /// Takes over once the previous daemon has exited: READY to RUNNING.
-    pub(super) fn apply(&self) -> Result<(), DaemonError> {
-        let Some(holder) = lock(&self.0.awaited).take() else { return Err(DaemonError::Unexpected("Start")) };
-        let inherited = HolderClient::at(holder.clone()).apply().map_err(|error| self.failed(error))?;
-        self.succeed(inherited, Some(holder))?;
-        self.confirm_succession();
+    pub(super) fn finish_takeover(&self) -> Result<(), DaemonError> {
+        let Some(holder) = lock(&self.0.takeover_socket).take() else { return Err(DaemonError::Unexpected("Start")) };
+        let inherited = HolderClient::at(holder.clone()).wait_for_handover().map_err(|error| self.failed(error))?;
+        self.resume(inherited, Some(holder))?;
+        self.confirm_takeover();
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl Daemon {
     }
 
     /// Waits for the session to start. Returns `None` if shutdown is requested first.
-    pub(super) async fn served_or_ending(&self) -> Option<Arc<Session>> {
+    pub(super) async fn wait_for_session(&self) -> Option<Arc<Session>> {
         loop {
             if let Some(session) = self.state().session.clone() {
                 return Some(session);
@@ -177,29 +177,29 @@ impl Daemon {
             tokio::select! {
                 biased;
                 () = self.0.ending.cancelled() => return None,
-                () = self.0.serves.notified() => {}
+                () = self.0.session_started.notified() => {}
             }
         }
     }
 
     /// Applies the runtime settings to a reopened image.
-    pub(super) fn apply_changed_values(&self, instance: &Instance) {
+    pub(super) fn apply_runtime_settings(&self, instance: &Instance) {
         let values = lock(&self.0.dynamic).get(instance.mountpoint()).cloned();
         values.iter().flatten().for_each(|(key, value)| instance.change(key, value));
     }
 
     /// Saves each change of the mounts for a successor, before the kernel can see it.
-    fn record_in(&self, requests: &Arc<Requests>) {
+    fn save_changes_to(&self, requests: &Arc<Requests>) {
         let (daemon, requests) = (Arc::downgrade(&self.0), requests.clone());
         let mode = self.state().session.as_ref().map_or(self.0.settings.session.mode, |session| session.mode());
-        self.0.namespace.record(move |table, revoking| {
+        self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
             let slowest = table.images().map(|image| image.spec().config.request_deadline().as_millis()).max();
-            requests.be_patient(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE);
+            requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
             let certificates = lock(&daemon.certificates).contents.clone();
-            let answers = lock(&daemon.answers).clone();
-            let written = Saved::of(table, mode, revoking, values, certificates, answers)
+            let responses = lock(&daemon.responses).clone();
+            let written = Saved::of(table, mode, pending, values, certificates, responses)
                 .and_then(|saved| serde_json::to_vec(&saved))
                 .map_err(io::Error::from)
                 .and_then(|document| requests.write_document(&document));

@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 use nydus_registry::input;
 use serde::{Deserialize, Serialize};
 
-use super::message::{Inheritance, pair, send};
-use super::{broken, holder_socket, runs};
+use super::message::{Inheritance, send, socket_pair};
+use super::{holder_socket, protocol_error, runs};
 use crate::api::address::Address;
 
 /// A holder responds at once, unless it probes a new program, which takes at most 5 s.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long an upgrade tolerates a missing holder: nydusd replaces one that died or is outdated.
-const RESTART: Duration = Duration::from_secs(2);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the holder.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum Request {
     Status,
     /// Start no successor.
     Close,
@@ -82,17 +82,17 @@ impl HolderClient {
 
     /// Returns which process serves.
     pub fn status(&self) -> io::Result<HolderStatus> {
-        self.ask(&Question::Status)
+        self.request(&Request::Status)
     }
 
     /// Makes the holder exit with its nydusd instead of starting a successor.
     pub fn close(&self) -> io::Result<HolderStatus> {
-        self.ask(&Question::Close)
+        self.request(&Request::Close)
     }
 
     /// Starts an upgrade to `program`. If that cannot take over, the call fails and the running nydusd is not affected.
     pub fn replace(&self, program: &Path) -> io::Result<HolderStatus> {
-        let status = self.ask(&Question::Replace { program: program.to_owned() })?;
+        let status = self.request(&Request::Replace { program: program.to_owned() })?;
         match status.error {
             Some(error) => Err(io::Error::other(error)),
             None => Ok(status),
@@ -103,11 +103,11 @@ impl HolderClient {
     pub fn upgrade(&self, program: &Path) -> io::Result<()> {
         // A holder of layout 1 rolls back at once if the request arrives while a successor starts, so try twice.
         for _ in 0..2 {
-            let asked = self.replace(program)?;
-            if self.serves_next(asked.pid, program)? {
+            let status = self.replace(program)?;
+            if self.wait_for_successor(status.pid, program)? {
                 return Ok(());
             }
-            if asked.serving || asked.takeover == Takeover::Upgrade {
+            if status.serving || status.takeover == Takeover::Upgrade {
                 break;
             }
         }
@@ -116,14 +116,16 @@ impl HolderClient {
     }
 
     /// Waits until a process other than `previous` serves; returns whether it runs `program`.
-    fn serves_next(&self, previous: Option<i32>, program: &Path) -> io::Result<bool> {
+    fn wait_for_successor(&self, previous: Option<i32>, program: &Path) -> io::Result<bool> {
         let mut answered = Instant::now();
         loop {
             let serves = self.status().and_then(|status| match status.pid {
                 // The holder responds before it handles the exit of the previous process.
                 Some(pid) if status.serving && status.pid != previous => match runs(pid, program) {
                     // A caller in another PID namespace cannot see the process, and relies on the holder's status.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound && answered.elapsed() > RESTART / 2 => {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::NotFound && answered.elapsed() > RESTART_TIMEOUT / 2 =>
+                    {
                         Ok(Some(status.takeover != Takeover::Rollback))
                     }
                     runs => runs.map(Some),
@@ -133,8 +135,8 @@ impl HolderClient {
             match serves {
                 Ok(Some(serves)) => return Ok(serves),
                 Ok(None) => answered = Instant::now(),
-                Err(error) if answered.elapsed() > RESTART => {
-                    return Err(broken(format!("nydusd exited during the upgrade: {error}")));
+                Err(error) if answered.elapsed() > RESTART_TIMEOUT => {
+                    return Err(protocol_error(format!("nydusd exited during the upgrade: {error}")));
                 }
                 Err(_) => {}
             }
@@ -148,30 +150,30 @@ impl HolderClient {
     }
 
     /// Blocks until the current nydusd has exited, and receives its state.
-    pub(crate) fn apply(&self) -> io::Result<Inheritance> {
-        let (ours, theirs) = pair()?;
+    pub(crate) fn wait_for_handover(&self) -> io::Result<Inheritance> {
+        let (local, remote) = socket_pair()?;
         let pid = std::process::id().cast_signed();
-        let status = self.ask_with(&Question::Apply { pid }, &[&theirs])?;
+        let status = self.request_with(&Request::Apply { pid }, &[&remote])?;
         match status.error {
             Some(error) => Err(io::Error::other(error)),
-            None => Inheritance::wait(ours),
+            None => Inheritance::wait(local),
         }
     }
 
-    fn ask(&self, question: &Question) -> io::Result<HolderStatus> {
-        self.ask_with(question, &[])
+    fn request(&self, request: &Request) -> io::Result<HolderStatus> {
+        self.request_with(request, &[])
     }
 
-    fn ask_with(&self, question: &Question, descriptors: &[&dyn AsFd]) -> io::Result<HolderStatus> {
+    fn request_with(&self, request: &Request, descriptors: &[&dyn AsFd]) -> io::Result<HolderStatus> {
         let stream = UnixStream::connect(Address::of(&self.0)?.path())?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         let stream = OwnedFd::from(stream);
-        send(&stream, question, descriptors)?;
+        send(&stream, request, descriptors)?;
         let stream = UnixStream::from(stream);
-        let mut answer = String::new();
-        BufReader::new(io::Read::take(stream, input::MAX_CONFIG)).read_line(&mut answer)?;
-        serde_json::from_str(&answer)
-            .map_err(|error| broken(format!("invalid response from nydus-holder `{}`: {error}", answer.trim())))
+        let mut line = String::new();
+        BufReader::new(io::Read::take(stream, input::MAX_CONFIG)).read_line(&mut line)?;
+        serde_json::from_str(&line)
+            .map_err(|error| protocol_error(format!("invalid response from nydus-holder `{}`: {error}", line.trim())))
     }
 }

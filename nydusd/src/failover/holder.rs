@@ -19,35 +19,35 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use nydus_registry::private;
 
-use super::client::{HolderStatus, Question, Takeover};
-use super::message::{FromHolder, ToHolder, pair, receive, send};
+use super::client::{HolderStatus, Request, Takeover};
+use super::message::{FromHolder, ToHolder, receive, send, socket_pair};
 use super::program::Program;
-use super::{SUCCESSOR, VARIABLE, broken};
+use super::{SUCCESSOR, VARIABLE, protocol_error};
 use crate::api::address::Address;
-use crate::crashed::restore_directory;
+use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
 
 /// How long readers wait for a successor before they get errors.
-const GIVE_UP: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// nydusd counts as hung if a request is overdue by more milliseconds.
-const OVERDUE: u64 = 10_000;
+const MAX_OVERDUE_MS: u64 = 10_000;
 
 /// Between checks for a hung nydusd.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// nydusd counts as stopped after this many checks without a heartbeat. Its pending requests may still be unread.
-const LOOKS: u32 = 5;
+const MAX_MISSED_HEARTBEATS: u32 = 5;
 
 /// The first and the longest delay before a short-lived successor is restarted.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-const QUESTION: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the holder process.
 pub fn run() -> ExitCode {
-    super::be_named(c"nydus-holder");
+    super::set_process_name(c"nydus-holder");
     // The holder logs to stderr.
     if let Err(error) = crate::log::init("info", None, 0) {
         tracing::debug!(%error, "cannot open the holder's log");
@@ -70,9 +70,9 @@ struct Server {
     process: OwnedFd,
     socket: OwnedFd,
     /// The other end of `socket` is closed.
-    silent: bool,
+    disconnected: bool,
     /// It announced its exit.
-    leaves: bool,
+    leaving: bool,
     /// It was killed for an upgrade.
     replaced: bool,
     serving: bool,
@@ -82,7 +82,7 @@ struct Server {
 impl Server {
     fn new(pid: i32, process: OwnedFd, socket: OwnedFd) -> Self {
         let (pid, since) = (Pid::from_raw(pid), Instant::now());
-        Self { pid, process, socket, silent: false, leaves: false, replaced: false, serving: false, since }
+        Self { pid, process, socket, disconnected: false, leaving: false, replaced: false, serving: false, since }
     }
 }
 
@@ -102,15 +102,15 @@ struct Holder {
     /// Whether the holder starts successors, instead of a supervisor.
     starts: bool,
     /// Successors started by a supervisor, in order of arrival.
-    applicants: VecDeque<Server>,
+    waiting: VecDeque<Server>,
     /// The last heartbeat, and the number of checks since it changed.
-    pulse: (u64, u32),
+    last_heartbeat: (u64, u32),
     by_fault: bool,
     failing_since: Option<Instant>,
     /// Exit with nydusd instead of starting a successor.
     closing: bool,
     next: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
 enum Next {
@@ -124,10 +124,10 @@ impl Holder {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
         let Some(ToHolder::Hold { arguments, socket: path, pid, starts, replaces }) = message else {
-            return Err(broken("no FUSE connection received: only nydusd can start nydus-holder"));
+            return Err(protocol_error("no FUSE connection received: only nydusd can start nydus-holder"));
         };
         let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
-            return Err(broken("too few file descriptors received from nydusd"));
+            return Err(protocol_error("too few file descriptors received from nydusd"));
         };
         let memory = File::from(memory);
         let mut holder = Self {
@@ -142,13 +142,13 @@ impl Holder {
             listener: None,
             server: None,
             starts,
-            applicants: VecDeque::new(),
-            pulse: (0, 0),
+            waiting: VecDeque::new(),
+            last_heartbeat: (0, 0),
             by_fault: false,
             failing_since: None,
             closing: false,
             next: Instant::now(),
-            pause: PAUSES.0,
+            backoff: BACKOFF.0,
         };
         let outdated = replaces.map(Pid::from_raw);
         if let Some(outdated) = outdated {
@@ -156,7 +156,7 @@ impl Holder {
             kill(outdated, Signal::SIGSTOP)?;
             if poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0) {
                 kill(outdated, Signal::SIGCONT)?;
-                return Err(broken("nydusd exited while its holder was replaced; the previous holder goes on"));
+                return Err(protocol_error("nydusd exited while its holder was replaced; keeping the previous holder"));
             }
         }
         holder.listen();
@@ -170,7 +170,7 @@ impl Holder {
     }
 
     fn hold(mut self, signals: &SignalFd) -> io::Result<()> {
-        let mut looked = Instant::now();
+        let mut checked = Instant::now();
         loop {
             let [process, socket, signal, listener] = self.wait(signals)?;
             if signal {
@@ -182,31 +182,31 @@ impl Holder {
                 tracing::info!("signal ignored: nydus-holder ends with its nydusd");
             }
             // Read nydusd's last message before handling its exit.
-            if socket && let Next::End = self.hear()? {
+            if socket && let Next::End = self.on_message()? {
                 break;
             }
             if process {
-                self.bury();
+                self.on_exit();
             }
             if listener {
-                self.answer();
+                self.respond();
             }
             if self.server.is_none() && self.closing {
                 break;
             }
             if self.server.is_none() && Instant::now() >= self.next {
-                if self.failing_since.is_some_and(|since| since.elapsed() > GIVE_UP) {
+                if self.failing_since.is_some_and(|since| since.elapsed() > FAILOVER_TIMEOUT) {
                     tracing::error!(
-                        after = ?GIVE_UP,
+                        after = ?FAILOVER_TIMEOUT,
                         "nydusd failover failed: containers that use its images get I/O errors and must be restarted"
                     );
                     break;
                 }
-                self.succeed();
+                self.start_successor();
             }
-            if looked.elapsed() >= LOOK_EVERY {
-                looked = Instant::now();
-                self.look_for_hangs();
+            if checked.elapsed() >= CHECK_INTERVAL {
+                checked = Instant::now();
+                self.check_health();
                 if self.path.as_ref().is_some_and(|path| !path.exists()) {
                     self.listen();
                 }
@@ -232,13 +232,13 @@ impl Holder {
     /// Polls nydusd's pidfd, its socket, the signalfd and the listener; returns their readiness in this order.
     fn wait(&self, signals: &SignalFd) -> io::Result<[bool; 4]> {
         let timeout = match &self.server {
-            Some(_) => LOOK_EVERY,
-            None => self.next.saturating_duration_since(Instant::now()).min(LOOK_EVERY) + Duration::from_millis(1),
+            Some(_) => CHECK_INTERVAL,
+            None => self.next.saturating_duration_since(Instant::now()).min(CHECK_INTERVAL) + Duration::from_millis(1),
         };
         let mut watched = vec![(2, PollFd::new(signals.as_fd(), PollFlags::POLLIN))];
         if let Some(server) = &self.server {
             watched.push((0, PollFd::new(server.process.as_fd(), PollFlags::POLLIN)));
-            if !server.silent {
+            if !server.disconnected {
                 watched.push((1, PollFd::new(server.socket.as_fd(), PollFlags::POLLIN)));
             }
         }
@@ -257,11 +257,11 @@ impl Holder {
         Ok(ready)
     }
 
-    fn hear(&mut self) -> io::Result<Next> {
+    fn on_message(&mut self) -> io::Result<Next> {
         let Some(server) = &mut self.server else { return Ok(Next::Hold) };
         match receive(&server.socket)?.0 {
             Some(ToHolder::Closing) => return Ok(Next::End),
-            Some(ToHolder::Leaving) => server.leaves = true,
+            Some(ToHolder::Leaving) => server.leaving = true,
             Some(ToHolder::Serving) if server.replaced => {}
             Some(ToHolder::Serving) => {
                 server.serving = true;
@@ -269,12 +269,12 @@ impl Holder {
                 tracing::info!(pid = server.pid.as_raw(), after = ?server.since.elapsed(), "new nydusd is serving");
             }
             Some(ToHolder::Hold { .. }) => tracing::warn!("duplicate handover from nydusd ignored"),
-            None => server.silent = true,
+            None => server.disconnected = true,
         }
         Ok(Next::Hold)
     }
 
-    fn bury(&mut self) {
+    fn on_exit(&mut self) {
         let Some(server) = self.server.take() else { return };
         // The exit status is available only for the holder's own children.
         let died = waitpid(server.pid, Some(WaitPidFlag::WNOHANG));
@@ -291,7 +291,7 @@ impl Holder {
             tracing::info!(
                 pid = server.pid.as_raw(),
                 died = how,
-                left = server.leaves,
+                left = server.leaving,
                 "nydusd exited; reads wait for its successor"
             );
             self.failing_since.get_or_insert_with(Instant::now);
@@ -307,14 +307,14 @@ impl Holder {
             self.failing_since.get_or_insert(server.since);
             self.roll_back();
         }
-        if server.serving && lived > PAUSES.1 {
-            self.pause = PAUSES.0;
+        if server.serving && lived > BACKOFF.1 {
+            self.backoff = BACKOFF.0;
             self.next = Instant::now();
         } else {
-            self.next = Instant::now() + if server.serving { Duration::ZERO } else { self.pause };
+            self.next = Instant::now() + if server.serving { Duration::ZERO } else { self.backoff };
             // Backoff does not help against an external kill.
             if !matches!(died, Ok(WaitStatus::Signaled(_, Signal::SIGKILL, _))) {
-                self.pause = (self.pause * 2).min(PAUSES.1);
+                self.backoff = (self.backoff * 2).min(BACKOFF.1);
             }
         }
     }
@@ -328,7 +328,7 @@ impl Holder {
     }
 
     /// Starts or admits a successor, and passes it the connection.
-    fn succeed(&mut self) {
+    fn start_successor(&mut self) {
         if !self.starts {
             return self.admit();
         }
@@ -338,55 +338,56 @@ impl Holder {
                 tracing::error!(%error, "cannot restart nydusd");
                 self.roll_back();
                 self.failing_since.get_or_insert_with(Instant::now);
-                self.next = Instant::now() + self.pause;
-                self.pause = (self.pause * 2).min(PAUSES.1);
+                self.next = Instant::now() + self.backoff;
+                self.backoff = (self.backoff * 2).min(BACKOFF.1);
             }
         }
     }
 
     /// Hands the connection to the first waiting successor that is alive.
     fn admit(&mut self) {
-        while let Some(applicant) = self.applicants.pop_front() {
+        while let Some(successor) = self.waiting.pop_front() {
             let handed = FromHolder::Take { by_fault: self.by_fault, extended: false };
-            match send(&applicant.socket, &handed, &[&self.device, &self.memory]) {
+            match send(&successor.socket, &handed, &[&self.device, &self.memory]) {
                 Ok(()) => {
-                    self.server = Some(Server { since: Instant::now(), ..applicant });
+                    self.server = Some(Server { since: Instant::now(), ..successor });
                     return;
                 }
-                Err(error) => tracing::debug!(%error, pid = applicant.pid.as_raw(), "waiting successor has exited"),
+                Err(error) => tracing::debug!(%error, pid = successor.pid.as_raw(), "waiting successor has exited"),
             }
         }
-        self.next = Instant::now() + PAUSES.0;
+        self.next = Instant::now() + BACKOFF.0;
     }
 
     fn start(&self) -> io::Result<Server> {
         if !self.program.extended {
             self.observer.narrow(&self.device).map_err(|error| {
-                broken(format!(
+                protocol_error(format!(
                     "too many reads wait for the older program to take them over ({error}): try again later"
                 ))
             })?;
         }
         let extended = self.program.extended && self.fallback.as_ref().is_none_or(|fallback| fallback.extended);
-        let (ours, theirs) = pair()?;
-        send(&ours, &FromHolder::Take { by_fault: self.by_fault, extended }, &[&self.device, &self.memory])?;
-        let (name, rest) = self.arguments.split_first().ok_or_else(|| broken("nydusd's command line is empty"))?;
+        let (local, remote) = socket_pair()?;
+        send(&local, &FromHolder::Take { by_fault: self.by_fault, extended }, &[&self.device, &self.memory])?;
+        let (name, rest) =
+            self.arguments.split_first().ok_or_else(|| protocol_error("nydusd's command line is empty"))?;
         let program = format!("/proc/self/fd/{}", self.program.file.as_raw_fd());
         let mut command = Command::new(program);
-        command.arg0(name).args(rest).env(VARIABLE, SUCCESSOR).stdin(Stdio::from(theirs)).process_group(0);
+        command.arg0(name).args(rest).env(VARIABLE, SUCCESSOR).stdin(Stdio::from(remote)).process_group(0);
         let pid = command.spawn()?.id().cast_signed();
-        Ok(Server::new(pid, shared::process(pid)?, ours))
+        Ok(Server::new(pid, shared::pidfd_open(pid)?, local))
     }
 
     /// Kills a nydusd that hangs, is stopped, or takes too long to start.
-    fn look_for_hangs(&mut self) {
+    fn check_health(&mut self) {
         let Some(server) = &self.server else { return };
         let overdue = if server.serving { self.observer.overdue() } else { 0 };
-        let (last, looks) = self.pulse;
-        let pulse = self.observer.pulse();
-        self.pulse = (pulse, if server.serving && pulse == last { looks + 1 } else { 0 });
-        let stopped = self.pulse.1 >= LOOKS;
-        if overdue > OVERDUE || stopped || (!server.serving && server.since.elapsed() > GIVE_UP / 2) {
+        let (last, missed) = self.last_heartbeat;
+        let last_heartbeat = self.observer.last_heartbeat();
+        self.last_heartbeat = (last_heartbeat, if server.serving && last_heartbeat == last { missed + 1 } else { 0 });
+        let stopped = self.last_heartbeat.1 >= MAX_MISSED_HEARTBEATS;
+        if overdue > MAX_OVERDUE_MS || stopped || (!server.serving && server.since.elapsed() > FAILOVER_TIMEOUT / 2) {
             let killed = kill(server.pid, Signal::SIGKILL);
             tracing::error!(
                 pid = server.pid.as_raw(),
@@ -395,36 +396,36 @@ impl Holder {
                 ?killed,
                 "nydusd is not responding; killing it"
             );
-            self.pulse.1 = 0;
+            self.last_heartbeat.1 = 0;
         }
     }
 
-    fn answer(&mut self) {
+    fn respond(&mut self) {
         let Some(listener) = &self.listener else { return };
-        let asked = listener.accept().and_then(|(stream, _)| {
+        let received = listener.accept().and_then(|(stream, _)| {
             // On some systems the stream inherits the listener's non-blocking mode.
             stream.set_nonblocking(false)?;
-            stream.set_read_timeout(Some(QUESTION))?;
-            stream.set_write_timeout(Some(QUESTION))?;
+            stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+            stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
             let stream = OwnedFd::from(stream);
-            let (question, descriptors) = receive(&stream)?;
-            Ok((UnixStream::from(stream), question.ok_or(io::ErrorKind::UnexpectedEof)?, descriptors))
+            let (request, descriptors) = receive(&stream)?;
+            Ok((UnixStream::from(stream), request.ok_or(io::ErrorKind::UnexpectedEof)?, descriptors))
         });
-        let (mut stream, question, descriptors): (_, Question, _) = match asked {
-            Ok(asked) => asked,
+        let (mut stream, request, descriptors): (_, Request, _) = match received {
+            Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "invalid request to the holder");
                 return;
             }
         };
         let mut error = None;
-        match question {
-            Question::Status => {}
-            Question::Close => self.closing = true,
-            Question::Apply { pid } => {
-                error = self.take_application(pid, descriptors).err().map(|error| error.to_string());
+        match request {
+            Request::Status => {}
+            Request::Close => self.closing = true,
+            Request::Apply { pid } => {
+                error = self.enqueue_successor(pid, descriptors).err().map(|error| error.to_string());
             }
-            Question::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
+            Request::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
         }
         let server = self.server.as_ref();
         let mut status = HolderStatus::new(
@@ -433,14 +434,15 @@ impl Holder {
             self.takeover,
         );
         status.error = error;
-        if let Err(error) = tell(&mut stream, &status) {
+        if let Err(error) = send_message(&mut stream, &status) {
             tracing::debug!(%error, "cannot send the holder's response");
         }
     }
 
-    fn take_application(&mut self, pid: i32, descriptors: Vec<OwnedFd>) -> io::Result<()> {
-        let socket = descriptors.into_iter().next().ok_or_else(|| broken("takeover request without a socket"))?;
-        self.applicants.push_back(Server::new(pid, shared::process(pid)?, socket));
+    fn enqueue_successor(&mut self, pid: i32, descriptors: Vec<OwnedFd>) -> io::Result<()> {
+        let socket =
+            descriptors.into_iter().next().ok_or_else(|| protocol_error("takeover request without a socket"))?;
+        self.waiting.push_back(Server::new(pid, shared::pidfd_open(pid)?, socket));
         self.next = Instant::now();
         Ok(())
     }
@@ -452,8 +454,8 @@ impl Holder {
         let previous = std::mem::replace(&mut self.program, new);
         // The fallback stays the last program that served.
         self.fallback.get_or_insert(previous);
-        (self.takeover, self.failing_since, self.next, self.pause) =
-            (Takeover::Upgrade, None, Instant::now(), PAUSES.0);
+        (self.takeover, self.failing_since, self.next, self.backoff) =
+            (Takeover::Upgrade, None, Instant::now(), BACKOFF.0);
         if let Some(server) = &mut self.server {
             (server.replaced, server.serving) = (true, false);
             match kill(server.pid, Signal::SIGKILL) {
@@ -465,14 +467,14 @@ impl Holder {
     }
 }
 
-fn tell(stream: &mut UnixStream, status: &HolderStatus) -> io::Result<()> {
+fn send_message(stream: &mut UnixStream, status: &HolderStatus) -> io::Result<()> {
     let mut line = serde_json::to_vec(status)?;
     line.push(b'\n');
     stream.write_all(&line)
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
-    restore_directory(path)?;
+    restore_parent_dir(path)?;
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

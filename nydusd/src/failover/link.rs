@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{getsockopt, sockopt};
 
-use super::message::{FromHolder, Inheritance, ToHolder, pair, receive, send};
-use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, broken};
+use super::message::{FromHolder, Inheritance, ToHolder, receive, send, socket_pair};
+use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, protocol_error};
 use crate::fuse::requests::Requests;
 use crate::sys::shared;
 
 /// The delay after a failed attempt to start a holder.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Milliseconds between heartbeats.
-const PULSE: u16 = 1000;
+const HEARTBEAT_MS: u16 = 1000;
 
 /// How long an outdated holder is kept after a takeover: the client that requested the upgrade still polls it.
-const HANDOVER: Duration = Duration::from_millis(200);
+const HANDOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// How long [`Link::wait_for_holder`] waits.
-const RESTART: Duration = Duration::from_secs(5);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -44,7 +44,7 @@ pub(crate) struct Link {
 
 /// The state that is passed to each new holder.
 #[derive(Debug)]
-struct Held {
+struct HolderSpec {
     device: File,
     requests: Arc<Requests>,
     /// The holder's control socket.
@@ -61,9 +61,9 @@ impl Link {
         socket: Option<PathBuf>,
         starts: bool,
     ) -> io::Result<Arc<Self>> {
-        let held = Held::new(device, requests, socket, starts)?;
-        let socket = held.start(None)?;
-        Self::watch(held, socket, false)
+        let spec = HolderSpec::new(device, requests, socket, starts)?;
+        let socket = spec.start(None)?;
+        Self::watch(spec, socket, false)
     }
 
     /// Continues with the holder that handed over the connection.
@@ -74,29 +74,29 @@ impl Link {
         starts: bool,
     ) -> io::Result<Arc<Self>> {
         Self::watch(
-            Held::new(&inherited.device, requests, socket, starts)?,
+            HolderSpec::new(&inherited.device, requests, socket, starts)?,
             inherited.socket,
             starts && !inherited.extended,
         )
     }
 
-    fn watch(held: Held, socket: OwnedFd, outdated: bool) -> io::Result<Arc<Self>> {
+    fn watch(spec: HolderSpec, socket: OwnedFd, outdated: bool) -> io::Result<Arc<Self>> {
         let link = Arc::new(Self {
             socket: Mutex::new(Arc::new(socket)),
-            path: held.socket.clone(),
-            layout: held.requests.layout(),
+            path: spec.socket.clone(),
+            layout: spec.requests.layout(),
             ending: AtomicBool::new(false),
             outdated: AtomicBool::new(outdated),
             serving_since: OnceLock::new(),
         });
         let watching = link.clone();
-        std::thread::Builder::new().name("holder_watch".to_owned()).spawn(move || watching.look_after(&held))?;
+        std::thread::Builder::new().name("holder_watch".to_owned()).spawn(move || watching.supervise(&spec))?;
         Ok(link)
     }
 
     /// Reports that this process serves.
     pub(crate) fn serving(&self) {
-        self.tell(&ToHolder::Serving);
+        self.send_message(&ToHolder::Serving);
         self.serving_since.get_or_init(Instant::now);
     }
 
@@ -107,9 +107,9 @@ impl Link {
 
     /// Waits for a holder that survives SIGTERM; returns false if none can be started.
     pub(crate) fn wait_for_holder(&self) -> bool {
-        let begun = Instant::now();
-        while self.outdated.load(Ordering::Acquire) || self.has_news(0) {
-            if begun.elapsed() > RESTART {
+        let started = Instant::now();
+        while self.outdated.load(Ordering::Acquire) || self.poll_holder(0) {
+            if started.elapsed() > RESTART_TIMEOUT {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -118,7 +118,7 @@ impl Link {
     }
 
     /// Waits for a message from the holder, or for its exit.
-    fn has_news(&self, milliseconds: u16) -> bool {
+    fn poll_holder(&self, milliseconds: u16) -> bool {
         poll(&mut [PollFd::new(self.socket().as_fd(), PollFlags::POLLIN)], PollTimeout::from(milliseconds)) != Ok(0)
     }
 
@@ -130,16 +130,16 @@ impl Link {
     /// Reports that this process exits, and that a supervisor starts the successor.
     pub(crate) fn leave(&self) {
         self.ending.store(true, Ordering::Release);
-        self.tell(&ToHolder::Leaving);
+        self.send_message(&ToHolder::Leaving);
     }
 
     /// Makes the holder exit.
     pub(crate) fn close(&self) {
         self.ending.store(true, Ordering::Release);
-        self.tell(&ToHolder::Closing);
+        self.send_message(&ToHolder::Closing);
     }
 
-    fn tell(&self, message: &ToHolder) {
+    fn send_message(&self, message: &ToHolder) {
         if let Err(error) = send(&self.socket(), message, &[]) {
             tracing::debug!(%error, ?message, "nydus-holder unreachable");
         }
@@ -150,18 +150,18 @@ impl Link {
     }
 
     /// Sends heartbeats, and replaces a dead or outdated holder.
-    fn look_after(&self, held: &Held) {
+    fn supervise(&self, spec: &HolderSpec) {
         loop {
-            held.requests.beat();
+            spec.requests.heartbeat();
             let outdated = self.outdated.load(Ordering::Acquire);
-            let replaces = if self.has_news(if outdated { PULSE / 20 } else { PULSE }) {
+            let replaces = if self.poll_holder(if outdated { HEARTBEAT_MS / 20 } else { HEARTBEAT_MS }) {
                 match receive::<FromHolder>(&self.socket()) {
                     Ok((Some(_), _)) => continue,
                     Ok((None, _)) => {}
                     Err(error) => tracing::warn!(%error, "invalid message from nydus-holder"),
                 }
                 None
-            } else if outdated && self.serving_since.get().is_some_and(|since| since.elapsed() >= HANDOVER) {
+            } else if outdated && self.serving_since.get().is_some_and(|since| since.elapsed() >= HANDOVER_DELAY) {
                 // The holder created the socket pair, so it is the peer.
                 match getsockopt(&*self.socket(), sockopt::PeerCredentials) {
                     Ok(holder) if holder.pid() > 1 => Some(holder.pid()),
@@ -177,13 +177,13 @@ impl Link {
             if self.ending.load(Ordering::Acquire) {
                 return;
             }
-            match held.start(replaces) {
+            match spec.start(replaces) {
                 Ok(socket) => {
                     *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(socket);
                     self.outdated.store(false, Ordering::Release);
                     // A supervisor may start a successor of layout 1 at any time.
-                    if held.starts {
-                        held.requests.extend();
+                    if spec.starts {
+                        spec.requests.extend();
                     }
                     match replaces {
                         Some(pid) => tracing::info!(pid, "outdated nydus-holder replaced"),
@@ -192,21 +192,21 @@ impl Link {
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot restart nydus-holder; retrying");
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
             }
         }
     }
 }
 
-impl Held {
+impl HolderSpec {
     fn new(device: &File, requests: &Arc<Requests>, socket: Option<PathBuf>, starts: bool) -> io::Result<Self> {
         Ok(Self { device: device.try_clone()?, requests: requests.clone(), socket, starts })
     }
 
     /// Starts a holder and waits for its acknowledgement.
     fn start(&self, replaces: Option<i32>) -> io::Result<OwnedFd> {
-        let (ours, theirs) = pair()?;
+        let (local, remote) = socket_pair()?;
         let program = File::open("/proc/self/exe")?;
         // A separate process group keeps terminal signals away.
         let holder = Command::new("/proc/self/exe")
@@ -215,7 +215,7 @@ impl Held {
             // Shows in `ps` which daemon the holder belongs to.
             .args(&self.socket)
             .env(VARIABLE, HOLDER)
-            .stdin(Stdio::from(theirs))
+            .stdin(Stdio::from(remote))
             .process_group(0)
             .spawn()?;
         let pid = std::process::id().cast_signed();
@@ -226,15 +226,15 @@ impl Held {
             starts: self.starts,
             replaces,
         };
-        let process = shared::process(pid)?;
+        let process = shared::pidfd_open(pid)?;
         let given: [&dyn AsFd; 4] = [&self.device, self.requests.file(), &process, &program];
-        send(&ours, &message, &given)?;
-        match receive(&ours)? {
+        send(&local, &message, &given)?;
+        match receive(&local)? {
             (Some(FromHolder::Held), _) => {
                 reap(holder);
-                Ok(ours)
+                Ok(local)
             }
-            _ => Err(broken("nydus-holder exited immediately")),
+            _ => Err(protocol_error("nydus-holder exited immediately")),
         }
     }
 }

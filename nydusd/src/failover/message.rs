@@ -10,14 +10,14 @@ use nix::sys::socket::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::broken;
+use super::protocol_error;
 use crate::sys::shared;
 
 /// In bytes. This limits the command line of a successor.
-const LONGEST: usize = 128 << 10;
+const MAX_SIZE: usize = 128 << 10;
 
 /// Per packet.
-const DESCRIPTORS: usize = 4;
+const MAX_DESCRIPTORS: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToHolder {
@@ -82,19 +82,19 @@ impl Inheritance {
             (Some(FromHolder::Take { by_fault, extended }), Some(device), Some(memory)) => {
                 Ok(Self { device, memory, by_fault, extended, socket })
             }
-            _ => Err(broken("the holder did not hand over the connection")),
+            _ => Err(protocol_error("the holder did not hand over the connection")),
         }
     }
 }
 
-pub(super) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
 }
 
 pub(super) fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&dyn AsFd]) -> io::Result<()> {
     let bytes = serde_json::to_vec(message).map_err(io::Error::other)?;
-    if bytes.len() > LONGEST {
-        return Err(broken(format!("the command line of nydusd has more than {LONGEST} bytes")));
+    if bytes.len() > MAX_SIZE {
+        return Err(protocol_error(format!("the command line of nydusd has more than {MAX_SIZE} bytes")));
     }
     let numbers: Vec<RawFd> = descriptors.iter().map(|descriptor| descriptor.as_fd().as_raw_fd()).collect();
     let rights = [ControlMessage::ScmRights(&numbers)];
@@ -105,9 +105,9 @@ pub(super) fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&d
 
 /// Waits for a packet. The message is `None` if the other end is closed.
 pub(super) fn receive<T: DeserializeOwned>(socket: &OwnedFd) -> io::Result<(Option<T>, Vec<OwnedFd>)> {
-    let mut bytes = vec![0; LONGEST];
+    let mut bytes = vec![0; MAX_SIZE];
     let mut parts = [IoSliceMut::new(&mut bytes)];
-    let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS]);
+    let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let (length, descriptors) = loop {
         match recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC) {
             Ok(message) => {

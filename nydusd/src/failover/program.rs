@@ -12,7 +12,7 @@ use nydus_registry::input;
 use super::{LAYOUT_FLAG, VARIABLE};
 use crate::fuse::requests::LAYOUT;
 
-const ANSWER: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An open nydusd executable, which can be started even after its file is removed.
 #[derive(Debug)]
@@ -26,17 +26,17 @@ impl Program {
     /// Opens a program if it can take over a connection of `layout`. Blocks while it runs the program.
     pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let tried = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], ANSWER)
+        let output = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], PROBE_TIMEOUT)
             .map_err(named)?;
-        let said = String::from_utf8_lossy(&tried.stdout);
-        let knows = |layout: u64| said.split_whitespace().any(|known| known == format!("{layout:#x}"));
-        if !tried.status.success() || !knows(layout) {
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let supports = |layout: u64| stdout.split_whitespace().any(|known| known == format!("{layout:#x}"));
+        if !output.status.success() || !supports(layout) {
             return Err(io::Error::other(format!(
                 "{} cannot take over from the running nydusd: stop its containers and nydusd first, as by a reboot",
                 path.display()
             )));
         }
-        Ok(Self { file: File::open(path).map_err(named)?, extended: knows(LAYOUT) })
+        Ok(Self { file: File::open(path).map_err(named)?, extended: supports(LAYOUT) })
     }
 }
 

@@ -15,14 +15,14 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize};
 
-use super::{broken, layout, layouts};
+use super::{layout, layouts, protocol_error};
 use crate::api::address::Address;
 use crate::sys::shared;
 
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// In bytes: the size of a supervisor's buffer.
-const LONGEST: u64 = 32 << 10;
+const MAX_SIZE: u64 = 32 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct State {
@@ -35,8 +35,8 @@ pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<
     let stream = connect(supervisor)?;
     let state = State { layout: format!("{layout:#x}"), holder: holder.as_os_str().as_bytes().to_vec() };
     let bytes = serde_json::to_vec(&state)?;
-    let harmless = File::open("/dev/null")?;
-    let descriptors = [harmless.as_raw_fd()];
+    let dummy = File::open("/dev/null")?;
+    let descriptors = [dummy.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&descriptors)];
     sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&bytes)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
@@ -45,7 +45,7 @@ pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<
 /// Loads the holder's socket path from the supervisor.
 pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     let stream = connect(supervisor)?;
-    let mut bytes = vec![0; usize::try_from(LONGEST).unwrap_or(usize::MAX)];
+    let mut bytes = vec![0; usize::try_from(MAX_SIZE).unwrap_or(usize::MAX)];
     let mut space = nix::cmsg_space!([RawFd; 16]);
     let length = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
@@ -59,19 +59,23 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
         message.bytes
     };
     bytes.truncate(length);
-    stream.take(LONGEST).read_to_end(&mut bytes)?;
+    stream.take(MAX_SIZE).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
-        .map_err(|error| broken(format!("the supervisor's saved state is incompatible: {error}")))?;
+        .map_err(|error| protocol_error(format!("the supervisor's saved state is incompatible: {error}")))?;
     if !layouts(true).split(' ').any(|known| known == state.layout) {
-        return Err(broken(format!("incompatible failover state: layout {}, expected {}", state.layout, layout())));
+        return Err(protocol_error(format!(
+            "incompatible failover state: layout {}, expected {}",
+            state.layout,
+            layout()
+        )));
     }
     Ok(std::ffi::OsString::from_vec(state.holder).into())
 }
 
 fn connect(supervisor: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(Address::of(supervisor)?.path())?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 

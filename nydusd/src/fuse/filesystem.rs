@@ -21,7 +21,7 @@ use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
 use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
 pub use super::namespace::Mode;
-use super::namespace::{Namespace, Node, Shown, Table};
+use super::namespace::{ImageRef, Namespace, Node, Table};
 use super::owners;
 use crate::instance::Instance;
 use crate::metrics::Op;
@@ -50,24 +50,24 @@ impl Filesystem {
         &self,
         op: Op,
         node: u64,
-        answer: impl FnOnce(Shown<'_>, MountIndex, Ino) -> Result<T, FsError>,
-        pseudo: impl FnOnce(&Table, u64) -> Result<T, FsError>,
+        on_image: impl FnOnce(ImageRef<'_>, MountIndex, Ino) -> Result<T, FsError>,
+        on_pseudo: impl FnOnce(&Table, u64) -> Result<T, FsError>,
     ) -> io::Result<T> {
         let table = self.namespace.table();
         match table.node(NodeId(node)) {
             Some(Node::Image(mount, instance, ino)) => {
                 let began = Instant::now();
-                let result = answer(instance, mount, ino);
+                let result = on_image(instance, mount, ino);
                 instance.counters().call(op, ino, result.is_ok(), began.elapsed());
                 Ok(result?)
             }
-            Some(Node::Pseudo(number, _)) => Ok(pseudo(&table, number)?),
+            Some(Node::Pseudo(number, _)) => Ok(on_pseudo(&table, number)?),
             None if table.is_lost(NodeId(node)) => Err(FsError::lost().into()),
             None => Err(FsError::Unmounted.into()),
         }
     }
 
-    fn entry(&self, instance: Shown<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
+    fn entry(&self, instance: ImageRef<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
         let attr = instance.bootstrap().attr(ino)?;
         Ok(Entry {
             inode: NodeId::new(mount, ino).0,
@@ -210,20 +210,20 @@ impl FileSystem for Filesystem {
     }
 
     fn statfs(&self, _ctx: &Context, node: u64) -> io::Result<statvfs64> {
-        let mut answer = empty_statvfs();
-        answer.f_namemax = 255;
-        answer.f_bsize = 512;
-        answer.f_frsize = 512;
+        let mut stats = empty_statvfs();
+        stats.f_namemax = 255;
+        stats.f_bsize = 512;
+        stats.f_frsize = 512;
         self.image(
             Op::Statfs,
             node,
             |instance, _, _| {
-                answer.f_files = instance.bootstrap().inode_count();
+                stats.f_files = instance.bootstrap().inode_count();
                 Ok(())
             },
             |_, _| Ok(()),
         )?;
-        Ok(answer)
+        Ok(stats)
     }
 
     fn getxattr(&self, _ctx: &Context, node: u64, name: &CStr, size: u32) -> io::Result<GetxattrReply> {
@@ -231,7 +231,7 @@ impl FileSystem for Filesystem {
             Op::Getxattr,
             node,
             |instance, _, ino| {
-                self.xattrs_on(&instance, FsError::NoAttribute)?;
+                self.require_xattrs(&instance, FsError::NoAttribute)?;
                 if self.mode == Mode::Single && !instance.any_xattrs() {
                     return Err(FsError::NotSupported);
                 }
@@ -245,7 +245,7 @@ impl FileSystem for Filesystem {
                 match (size, u32::try_from(value.len()).map_err(|_| FsError::Range)?) {
                     // A query for the size.
                     (0, len) => Ok(GetxattrReply::Count(len)),
-                    (room, len) if room < len => Err(FsError::Range),
+                    (capacity, len) if capacity < len => Err(FsError::Range),
                     _ => Ok(GetxattrReply::Value(value)),
                 }
             },
@@ -262,7 +262,7 @@ impl FileSystem for Filesystem {
                 if self.mode == Mode::Shared && !instance.xattrs() {
                     return Ok(Vec::new());
                 }
-                self.xattrs_on(&instance, FsError::NotSupported)?;
+                self.require_xattrs(&instance, FsError::NotSupported)?;
                 let mut names = Vec::new();
                 for (name, _) in instance.bootstrap().xattrs(ino)? {
                     names.extend_from_slice(name.as_bytes());
@@ -274,7 +274,7 @@ impl FileSystem for Filesystem {
         )?;
         match (size, u32::try_from(names.len()).map_err(|_| FsError::Range)?) {
             (0, len) => Ok(ListxattrReply::Count(len)),
-            (room, len) if room < len => Err(FsError::Range.into()),
+            (capacity, len) if capacity < len => Err(FsError::Range.into()),
             _ => Ok(ListxattrReply::Names(names)),
         }
     }
@@ -303,11 +303,11 @@ impl FileSystem for Filesystem {
         let table = self.namespace.table();
         self.list(Op::Readdirplus, node, offset, |entry, id| {
             // The kernel already has the attributes of `.` and `..`.
-            let described = match entry.name {
+            let attributes = match entry.name {
                 b"." | b".." => Entry::default(),
                 _ => self.pseudo_entry(&table, id)?,
             };
-            Ok(add_entry(entry, described)? > 0)
+            Ok(add_entry(entry, attributes)? > 0)
         })
     }
 
@@ -455,7 +455,7 @@ impl FileSystem for Filesystem {
 impl Filesystem {
     /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
     /// file. A shared mount returns `shared` instead.
-    fn xattrs_on(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
+    fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
         match (instance.xattrs(), self.mode) {
             (true, _) => Ok(()),
             (false, Mode::Single) => Err(FsError::NotSupported),

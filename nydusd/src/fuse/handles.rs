@@ -13,7 +13,7 @@ use super::namespace::Table;
 use crate::sys::own_mount::Opener;
 
 /// The lookups of an open need other FUSE threads, which may all be waiting here.
-const DEADLINE: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Handles {
@@ -30,7 +30,7 @@ impl Handles {
     /// same index, and then points anywhere in the bootstrap.
     pub(super) fn connect(&self, table: &Table, node: NodeId) -> bool {
         let Some(path) = table.path(node).map(|path| self.mountpoint.join(path)) else { return false };
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + OPEN_TIMEOUT;
         let opened = self.opener.lock().unwrap_or_else(PoisonError::into_inner).open(&path, deadline);
         let opened = opened.inspect_err(|error| {
             tracing::debug!(?path, %error, "cannot resolve a file handle; a copy of the file gets another inode number");

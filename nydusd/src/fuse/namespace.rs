@@ -99,14 +99,14 @@ struct View {
 
 /// An image as seen through one mount or view.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shown<'a> {
+pub(crate) struct ImageRef<'a> {
     pub(crate) instance: &'a Arc<Instance>,
     /// The ID mapping of a view.
     pub(crate) owners: Option<&'a Owners>,
     pub(crate) identity: Identity,
 }
 
-impl Deref for Shown<'_> {
+impl Deref for ImageRef<'_> {
     type Target = Instance;
 
     fn deref(&self) -> &Instance {
@@ -118,7 +118,7 @@ impl Deref for Shown<'_> {
 #[derive(Debug)]
 pub(crate) enum Node<'a> {
     Pseudo(u64, &'a Pseudo),
-    Image(MountIndex, Shown<'a>, Ino),
+    Image(MountIndex, ImageRef<'a>, Ino),
 }
 
 impl Table {
@@ -141,39 +141,39 @@ impl Table {
     pub(crate) fn node(&self, node: NodeId) -> Option<Node<'_>> {
         let mount = node.mount();
         if mount != MountIndex::PSEUDO {
-            return self.shown(mount).map(|shown| Node::Image(mount, shown, node.ino()));
+            return self.image_ref(mount).map(|image_ref| Node::Image(mount, image_ref, node.ino()));
         }
         let pseudo = self.nodes.get(&node.0)?;
         match pseudo.mount {
             // The root is the only covered directory that the kernel addresses by its pseudo node id.
             Some(index) if node == ROOT => {
-                let shown = self.shown(index)?;
-                Some(Node::Image(index, shown, shown.root()))
+                let image_ref = self.image_ref(index)?;
+                Some(Node::Image(index, image_ref, image_ref.root()))
             }
             _ => Some(Node::Pseudo(node.0, pseudo)),
         }
     }
 
-    fn shown(&self, mount: MountIndex) -> Option<Shown<'_>> {
+    fn image_ref(&self, mount: MountIndex) -> Option<ImageRef<'_>> {
         let view = self.views.get(&mount);
         let instance = self.mounts.get(&view.map_or(mount, |view| view.of))?;
         let identity = self.identities.get(&mount).copied().unwrap_or_default();
-        Some(Shown { instance, owners: view.map(|view| &*view.owners), identity })
+        Some(ImageRef { instance, owners: view.map(|view| &*view.owners), identity })
     }
 
     /// Returns the inode number of a node.
     pub(crate) fn number(&self, node: NodeId) -> u64 {
-        self.shown(node.mount()).map_or(node.0, |shown| shown.identity.number(node))
+        self.image_ref(node.mount()).map_or(node.0, |image_ref| image_ref.identity.number(node))
     }
 
     /// Returns a path of an image's node, from the root of the tree.
     pub(crate) fn path(&self, node: NodeId) -> Option<PathBuf> {
-        let shown = self.shown(node.mount())?;
+        let image_ref = self.image_ref(node.mount())?;
         let image = match self.views.get(&node.mount()) {
             Some(view) => Path::new(owners::DIRECTORY).join(&view.name),
-            None => shown.mountpoint().trim_start_matches('/').into(),
+            None => image_ref.mountpoint().trim_start_matches('/').into(),
         };
-        Some(image.join(shown.path_of(node.ino())?))
+        Some(image.join(image_ref.path_of(node.ino())?))
     }
 
     pub(crate) fn images(&self) -> impl Iterator<Item = &Arc<Instance>> {
@@ -200,7 +200,7 @@ impl Table {
     /// Returns the root of an existing view.
     fn view(&self, name: &OsStr) -> Option<NodeId> {
         let (&mount, _) = self.views.iter().find(|(_, view)| view.name == name)?;
-        Some(NodeId::new(mount, self.shown(mount)?.root()))
+        Some(NodeId::new(mount, self.image_ref(mount)?.root()))
     }
 
     /// Looks up a name in a pseudo directory.
@@ -245,7 +245,7 @@ pub struct Namespace(Arc<Tree>);
 struct Tree {
     table: RwLock<Arc<Table>>,
     /// The names whose invalidation is pending. The lock also serializes changes of the table.
-    revoking: Mutex<Vec<Changed>>,
+    pending_invalidations: Mutex<Vec<Changed>>,
     recorder: OnceLock<Recorder>,
 }
 
@@ -263,7 +263,7 @@ impl std::fmt::Debug for Recorder {
 impl Default for Namespace {
     fn default() -> Self {
         let table = RwLock::new(Arc::new(Table::new()));
-        Self(Arc::new(Tree { table, revoking: Mutex::default(), recorder: OnceLock::new() }))
+        Self(Arc::new(Tree { table, pending_invalidations: Mutex::default(), recorder: OnceLock::new() }))
     }
 }
 
@@ -275,35 +275,35 @@ impl Namespace {
 
     /// Installs the recorder, and saves the current table.
     pub(crate) fn record(&self, recorder: impl Fn(&Table, &[Changed]) + Send + Sync + 'static) {
-        let revoking = self.revoking();
+        let pending = self.pending_invalidations();
         let recorder = self.0.recorder.get_or_init(|| Recorder(Box::new(recorder)));
-        (recorder.0)(&self.table(), &revoking);
+        (recorder.0)(&self.table(), &pending);
     }
 
     /// Saves the current table again, after a change of the state that is saved with it.
-    pub(crate) fn record_again(&self) {
-        let revoking = self.revoking();
+    pub(crate) fn save(&self) {
+        let pending = self.pending_invalidations();
         if let Some(recorder) = self.0.recorder.get() {
-            (recorder.0)(&self.table(), &revoking);
+            (recorder.0)(&self.table(), &pending);
         }
     }
 
     /// Returns the names that may be stale in the kernel's cache.
-    pub(crate) fn unrevoked(&self) -> Vec<Changed> {
-        self.revoking().clone()
+    pub(crate) fn stale_names(&self) -> Vec<Changed> {
+        self.pending_invalidations().clone()
     }
 
     /// Removes names from the pending invalidations.
-    pub(crate) fn revoked(&self, changed: &[Changed]) {
-        let mut revoking = self.revoking();
-        revoking.retain(|other| !changed.contains(other));
+    pub(crate) fn mark_invalidated(&self, changed: &[Changed]) {
+        let mut pending = self.pending_invalidations();
+        pending.retain(|other| !changed.contains(other));
         if let Some(recorder) = self.0.recorder.get() {
-            (recorder.0)(&self.table(), &revoking);
+            (recorder.0)(&self.table(), &pending);
         }
     }
 
-    fn revoking(&self) -> MutexGuard<'_, Vec<Changed>> {
-        self.0.revoking.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending_invalidations(&self) -> MutexGuard<'_, Vec<Changed>> {
+        self.0.pending_invalidations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the image at `path`.
@@ -451,12 +451,12 @@ impl Namespace {
         change: impl FnOnce(&mut Table) -> Result<(T, Vec<Changed>), TreeError>,
     ) -> Result<T, TreeError> {
         // Readers keep using the current table meanwhile.
-        let mut revoking = self.revoking();
+        let mut pending = self.pending_invalidations();
         let mut next = Table::clone(&self.table());
         let (result, changed) = change(&mut next)?;
         if let Some(recorder) = self.0.recorder.get() {
-            revoking.extend(changed);
-            (recorder.0)(&next, &revoking);
+            pending.extend(changed);
+            (recorder.0)(&next, &pending);
         }
         *self.0.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         Ok(result)

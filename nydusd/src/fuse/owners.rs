@@ -14,10 +14,10 @@ use crate::sys::idmap;
 pub const DIRECTORY: &str = ".userns";
 
 /// Stands for an unmapped id, which the kernel shows as its overflow id.
-const NOBODY: u32 = u32::MAX;
+const UNMAPPED: u32 = u32::MAX;
 
 /// The kernel's `NAME_MAX`.
-const LONGEST: usize = 255;
+const MAX_NAME_LEN: usize = 255;
 
 /// Maps `size` container ids from `inner` to host ids from `outer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ struct Range {
 }
 
 impl Range {
-    fn read(text: &str, separator: char) -> Option<Self> {
+    fn parse_with(text: &str, separator: char) -> Option<Self> {
         let mut numbers = text.split(separator).map(|number| number.parse::<u32>().ok());
         let (inner, outer, size) = (numbers.next()??, numbers.next()??, numbers.next()??);
         // `u32::MAX` is not a valid id.
@@ -48,15 +48,15 @@ impl Owners {
     /// Parses containerd's format: comma-separated `inner:outer:size`. Returns `None` if a mapping is invalid or omits root, which must own
     /// the root directory.
     pub fn parse(users: &str, groups: &str) -> Option<Self> {
-        Self::read(users, groups, ',', ':')
+        Self::parse_with(users, groups, ',', ':')
     }
 
-    fn read(users: &str, groups: &str, between: char, within: char) -> Option<Self> {
+    fn parse_with(users: &str, groups: &str, between: char, within: char) -> Option<Self> {
         let ranges =
-            |text: &str| text.split(between).map(|range| Range::read(range, within)).collect::<Option<Vec<_>>>();
+            |text: &str| text.split(between).map(|range| Range::parse_with(range, within)).collect::<Option<Vec<_>>>();
         let owners = Self { users: ranges(users)?, groups: ranges(groups)? };
         let (user, group) = owners.root();
-        (user != NOBODY && group != NOBODY).then_some(owners)
+        (user != UNMAPPED && group != UNMAPPED).then_some(owners)
     }
 
     /// Returns the host uid and gid of the container's root.
@@ -80,38 +80,38 @@ impl Owners {
         };
         let (users, groups) = (text(&self.users), text(&self.groups));
         let name = if users == groups { format!("{image}~{users}") } else { format!("{image}~{users}~{groups}") };
-        (name.len() <= LONGEST).then_some(name)
+        (name.len() <= MAX_NAME_LEN).then_some(name)
     }
 
     /// Parses the name of a view into the image's name and the mappings.
     pub(crate) fn of_name(name: &OsStr) -> Option<(&str, Self)> {
         let (image, mappings) = name.to_str()?.split_once('~')?;
         let (users, groups) = mappings.split_once('~').unwrap_or((mappings, mappings));
-        Some((image, Self::read(users, groups, '_', '-')?))
+        Some((image, Self::parse_with(users, groups, '_', '-')?))
     }
 
     pub(crate) fn user(&self, id: u32) -> u32 {
-        outside(&self.users, id)
+        to_host(&self.users, id)
     }
 
     pub(crate) fn group(&self, id: u32) -> u32 {
-        outside(&self.groups, id)
+        to_host(&self.groups, id)
     }
 
     /// Maps the ids in an extended attribute.
     pub(crate) fn attribute(&self, name: &[u8], mut value: Vec<u8>) -> Vec<u8> {
         match name {
             b"system.posix_acl_access" | b"system.posix_acl_default" => {
-                self.list(&mut value);
+                self.map_acl(&mut value);
                 value
             }
-            b"security.capability" => self.capability(value),
+            b"security.capability" => self.map_capability(value),
             _ => value,
         }
     }
 
     /// Maps a POSIX ACL: a version, then tag, permissions and id of each entry, little-endian.
-    fn list(&self, value: &mut [u8]) {
+    fn map_acl(&self, value: &mut [u8]) {
         const USER: u16 = 0x02;
         const GROUP: u16 = 0x08;
         let (entries, _) = value.get_mut(4..).unwrap_or_default().as_chunks_mut::<8>();
@@ -128,7 +128,7 @@ impl Owners {
 
     /// Maps file capabilities. Versions 1 and 2 are valid only in the initial user namespace, so they become version 3 with the mapped root
     /// id.
-    fn capability(&self, mut value: Vec<u8>) -> Vec<u8> {
+    fn map_capability(&self, mut value: Vec<u8>) -> Vec<u8> {
         const VERSION: u32 = 0xff00_0000;
         const OF_NAMESPACE: u32 = 0x0300_0000;
         /// Version and flags, then two words of each set.
@@ -146,9 +146,9 @@ impl Owners {
     }
 }
 
-fn outside(ranges: &[Range], id: u32) -> u32 {
+fn to_host(ranges: &[Range], id: u32) -> u32 {
     let range = ranges.iter().find(|range| id.checked_sub(range.inner).is_some_and(|at| at < range.size));
-    range.map_or(NOBODY, |range| range.outer + (id - range.inner))
+    range.map_or(UNMAPPED, |range| range.outer + (id - range.inner))
 }
 
 #[cfg(test)]
@@ -161,8 +161,8 @@ mod tests {
     fn ids_are_mapped_by_the_range_that_has_them() {
         let owners = Owners::parse("0:100000:1000,1000:5:1", "0:7:1").unwrap();
         assert_eq!(owners.root(), (100_000, 7));
-        assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, NOBODY]);
-        assert_eq!([0, 1].map(|id| owners.group(id)), [7, NOBODY]);
+        assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, UNMAPPED]);
+        assert_eq!([0, 1].map(|id| owners.group(id)), [7, UNMAPPED]);
         for bad in ["", "0:1", "0:1:0", "1:1:5", "0:1:2:3", "0:4294967295:1", "0:1:4294967295", "0:1:2,", "a:b:c"] {
             assert_eq!(Owners::parse(bad, "0:1:9"), None, "{bad}");
             assert_eq!(Owners::parse("0:1:9", bad), None, "{bad}");
@@ -173,15 +173,15 @@ mod tests {
     fn attributes_that_name_ids_are_mapped() {
         let owners = Owners::parse("0:100000:65536", "0:200000:65536").unwrap();
         let entry = |tag: u16, id: u32| [&tag.to_le_bytes()[..], &4_u16.to_le_bytes(), &id.to_le_bytes()].concat();
-        let list = |user: u32, group: u32| {
+        let acl = |user: u32, group: u32| {
             [&2_u32.to_le_bytes()[..], &entry(1, u32::MAX), &entry(2, user), &entry(8, group)].concat()
         };
-        assert_eq!(owners.attribute(b"system.posix_acl_access", list(1000, 50)), list(101_000, 200_050));
-        assert_eq!(owners.attribute(b"user.any", list(1000, 50)), list(1000, 50));
+        assert_eq!(owners.attribute(b"system.posix_acl_access", acl(1000, 50)), acl(101_000, 200_050));
+        assert_eq!(owners.attribute(b"user.any", acl(1000, 50)), acl(1000, 50));
         let sets = [7_u32, 0, 1, 0].map(u32::to_le_bytes).concat();
         let of_host = [&0x0200_0001_u32.to_le_bytes()[..], &sets].concat();
-        let of_ours = [&0x0300_0001_u32.to_le_bytes()[..], &sets, &100_000_u32.to_le_bytes()].concat();
-        assert_eq!(owners.attribute(b"security.capability", of_host), of_ours);
+        let of_namespace = [&0x0300_0001_u32.to_le_bytes()[..], &sets, &100_000_u32.to_le_bytes()].concat();
+        assert_eq!(owners.attribute(b"security.capability", of_host), of_namespace);
         for odd in [vec![], vec![1, 2], vec![0, 0, 0, 2, 9]] {
             assert_eq!(owners.attribute(b"security.capability", odd.clone()), odd);
             owners.attribute(b"system.posix_acl_access", odd);

@@ -33,27 +33,27 @@ use crate::sys::shared::{BLOCK, REQUEST, Shared};
 const BASE_SLOTS: usize = 1024;
 
 /// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
-const SLOTS: usize = (1 << 17) - 1;
+const MAX_SLOTS: usize = (1 << 17) - 1;
 
 /// The versions of the failover state: the slots and the documents.
 pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
 /// See [`LAYOUT_1`].
 pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
 
-/// A request fails once its servers' deaths add up to this. A crash counts [`FAULT`], a kill counts 1.
-const MOST_DEATHS: u64 = 20;
-const FAULT: u64 = 4;
+/// A request fails once its servers' deaths add up to this. A crash counts [`CRASH_WEIGHT`], a kill counts 1.
+const MAX_DEATHS: u64 = 20;
+const CRASH_WEIGHT: u64 = 4;
 
 /// Words of the header block.
-mod head {
+mod header {
     pub(super) const LAYOUT: usize = 0;
     /// The longest request deadline, in milliseconds.
-    pub(super) const PATIENCE: usize = 1;
+    pub(super) const DEADLINE: usize = 1;
     /// The current document (1 or 2; 0 for none), and the lengths of both.
     pub(super) const DOCUMENT: usize = 2;
     pub(super) const LENGTHS: [usize; 2] = [3, 4];
     /// The time of the server's last heartbeat.
-    pub(super) const PULSE: usize = 5;
+    pub(super) const HEARTBEAT: usize = 5;
     /// The highest block that may hold a request; 0 in layout 1.
     pub(super) const HIGHEST: usize = 6;
 }
@@ -66,7 +66,7 @@ mod word {
     pub(super) const INTERRUPTED: usize = 1;
     /// The time of the read, in milliseconds of the monotonic clock; 0 while the request is parked.
     pub(super) const SINCE: usize = 2;
-    /// See [`super::MOST_DEATHS`].
+    /// See [`super::MAX_DEATHS`].
     pub(super) const DEATHS: usize = 3;
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Requests {
 /// The free slots, allocated lowest first.
 #[derive(Debug)]
 struct Free {
-    used_before: BinaryHeap<Reverse<usize>>,
+    recycled: BinaryHeap<Reverse<usize>>,
     /// The first block that was never used.
     next: usize,
     /// The last block that every possible successor reads.
@@ -95,7 +95,7 @@ struct Free {
 
 /// A slot of shared memory, owned by a thread or a parked read. Freed when dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct SharedSlot {
     requests: Arc<Requests>,
     block: usize,
 }
@@ -103,19 +103,19 @@ pub(crate) struct Place {
 /// A request that a dead server left unanswered.
 #[derive(Debug)]
 pub(crate) struct Unanswered {
-    pub(crate) place: Place,
+    pub(crate) shared_slot: SharedSlot,
     pub(crate) request: Box<[u8; REQUEST]>,
     /// Its reader got a signal.
     pub(crate) interrupted: bool,
     /// Too many servers died with this request pending.
-    pub(crate) hopeless: bool,
+    pub(crate) poisoned: bool,
 }
 
 impl Requests {
     pub(crate) fn new() -> io::Result<Self> {
-        let memory = Shared::new(SLOTS + 1)?;
-        memory.word(0, head::LAYOUT).store(LAYOUT, Release);
-        Ok(Self::with(memory, Free { used_before: BinaryHeap::new(), next: 1, limit: SLOTS }))
+        let memory = Shared::new(MAX_SLOTS + 1)?;
+        memory.word(0, header::LAYOUT).store(LAYOUT, Release);
+        Ok(Self::with(memory, Free { recycled: BinaryHeap::new(), next: 1, limit: MAX_SLOTS }))
     }
 
     fn with(memory: Shared, free: Free) -> Self {
@@ -125,25 +125,25 @@ impl Requests {
     /// Takes over the slots of a dead server and returns its requests, oldest first. Fails for an unknown layout.
     pub(crate) fn inherit(file: File, by_fault: bool) -> io::Result<(Arc<Self>, Vec<Unanswered>)> {
         let memory = Self::open(file)?;
-        let mut open = settle(&memory);
+        let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
-        let limit = if memory.word(0, head::LAYOUT).load(Acquire) == LAYOUT { SLOTS } else { BASE_SLOTS };
-        let free = Free { used_before: unused.map(Reverse).collect(), next: highest + 1, limit };
-        memory.word(0, head::HIGHEST).store(highest as u64, Release);
-        discard(&memory, highest.max(BASE_SLOTS) + 1..SLOTS + 1)?;
+        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT { MAX_SLOTS } else { BASE_SLOTS };
+        let free = Free { recycled: unused.map(Reverse).collect(), next: highest + 1, limit };
+        memory.word(0, header::HIGHEST).store(highest as u64, Release);
+        discard(&memory, highest.max(BASE_SLOTS) + 1..MAX_SLOTS + 1)?;
         open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
         let requests = Arc::new(Self::with(memory, free));
         let open = open.into_iter().map(|block| {
             let (memory, mut request) = (&requests.memory, Box::new([0; REQUEST]));
             memory.copy(block, &mut request);
-            let death = if by_fault { FAULT } else { 1 };
+            let death = if by_fault { CRASH_WEIGHT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
             let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);
             // The read's deadline restarts.
             memory.word(block, word::SINCE).store(now(), Release);
-            let place = Place { requests: requests.clone(), block };
-            Unanswered { place, request, interrupted, hopeless: deaths >= MOST_DEATHS }
+            let shared_slot = SharedSlot { requests: requests.clone(), block };
+            Unanswered { shared_slot, request, interrupted, poisoned: deaths >= MAX_DEATHS }
         });
         let open = open.collect();
         Ok((requests, open))
@@ -151,8 +151,8 @@ impl Requests {
 
     fn open(file: File) -> io::Result<Shared> {
         // A file of layout 1 is long enough too: its documents come after all slots.
-        let memory = Shared::map(file, SLOTS + 1)?;
-        match memory.word(0, head::LAYOUT).load(Acquire) {
+        let memory = Shared::map(file, MAX_SLOTS + 1)?;
+        match memory.word(0, header::LAYOUT).load(Acquire) {
             LAYOUT | LAYOUT_1 => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -162,12 +162,12 @@ impl Requests {
     }
 
     pub(crate) fn layout(&self) -> u64 {
-        self.memory.word(0, head::LAYOUT).load(Acquire)
+        self.memory.word(0, header::LAYOUT).load(Acquire)
     }
 
     /// Enables all slots on a connection of layout 1. The holder must support them.
     pub(crate) fn extend(&self) {
-        self.free().limit = SLOTS;
+        self.free().limit = MAX_SLOTS;
         self.freed.notify_all();
     }
 
@@ -180,16 +180,16 @@ impl Requests {
     }
 
     /// Allocates a slot; blocks if none is free.
-    pub(crate) fn take(self: &Arc<Self>) -> Place {
+    pub(crate) fn take(self: &Arc<Self>) -> SharedSlot {
         let mut free = self.free();
         let block = loop {
-            match free.used_before.peek() {
+            match free.recycled.peek() {
                 Some(&Reverse(block)) if block <= free.limit => {
-                    free.used_before.pop();
+                    free.recycled.pop();
                     break block;
                 }
                 _ if free.next <= free.limit => {
-                    self.memory.word(0, head::HIGHEST).store(free.next as u64, Release);
+                    self.memory.word(0, header::HIGHEST).store(free.next as u64, Release);
                     free.next += 1;
                     break free.next - 1;
                 }
@@ -200,19 +200,19 @@ impl Requests {
         if let Err(error) = self.memory.pin(block) {
             tracing::debug!(%error, "cannot lock a request slot in memory");
         }
-        Place { requests: self.clone(), block }
+        SharedSlot { requests: self.clone(), block }
     }
 
     /// Atomically replaces the [document](Self::document) for a successor.
     pub(crate) fn write_document(&self, bytes: &[u8]) -> io::Result<()> {
-        let _one = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = self.memory.word(0, head::DOCUMENT);
+        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.memory.word(0, header::DOCUMENT);
         let next = usize::from(current.load(Acquire) == 1);
         if bytes.len() as u64 > DOCUMENTS[0] {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         self.file().write_all_at(bytes, DOCUMENTS[next])?;
-        self.memory.word(0, head::LENGTHS[next]).store(bytes.len() as u64, Release);
+        self.memory.word(0, header::LENGTHS[next]).store(bytes.len() as u64, Release);
         current.store(next as u64 + 1, Release);
         let (old, length) = (DOCUMENTS[1 - next], DOCUMENTS[0]);
         let (old, length) = (i64::try_from(old).unwrap_or(i64::MAX), i64::try_from(length).unwrap_or(i64::MAX));
@@ -224,12 +224,12 @@ impl Requests {
     /// Returns the document; empty if there is none.
     pub(crate) fn document(&self) -> io::Result<Vec<u8>> {
         let Some(which) =
-            usize::try_from(self.memory.word(0, head::DOCUMENT).load(Acquire)).unwrap_or(0).checked_sub(1)
+            usize::try_from(self.memory.word(0, header::DOCUMENT).load(Acquire)).unwrap_or(0).checked_sub(1)
         else {
             return Ok(Vec::new());
         };
         let lost = || io::Error::new(io::ErrorKind::InvalidData, "saved state of the previous nydusd not found");
-        let (from, length) = DOCUMENTS.get(which).zip(head::LENGTHS.get(which)).ok_or_else(lost)?;
+        let (from, length) = DOCUMENTS.get(which).zip(header::LENGTHS.get(which)).ok_or_else(lost)?;
         let length = self.memory.word(0, *length).load(Acquire);
         let length = usize::try_from(length).ok().filter(|length| *length as u64 <= DOCUMENTS[0]).ok_or_else(lost)?;
         let mut bytes = vec![0; length];
@@ -237,13 +237,13 @@ impl Requests {
         Ok(bytes)
     }
 
-    pub(crate) fn beat(&self) {
-        self.memory.word(0, head::PULSE).store(now(), Release);
+    pub(crate) fn heartbeat(&self) {
+        self.memory.word(0, header::HEARTBEAT).store(now(), Release);
     }
 
     /// Raises the time after which the holder considers a request overdue.
-    pub(crate) fn be_patient(&self, milliseconds: u64) {
-        self.memory.word(0, head::PATIENCE).fetch_max(milliseconds, AcqRel);
+    pub(crate) fn raise_deadline(&self, milliseconds: u64) {
+        self.memory.word(0, header::DEADLINE).fetch_max(milliseconds, AcqRel);
     }
 }
 
@@ -257,14 +257,14 @@ impl Observer {
     }
 
     pub(crate) fn layout(&self) -> u64 {
-        self.0.word(0, head::LAYOUT).load(Acquire)
+        self.0.word(0, header::LAYOUT).load(Acquire)
     }
 
     /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do not fit, back into
     /// the kernel's queue. The latter fails before Linux 6.9, without losing a request.
     pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
         const RESEND: i32 = 7;
-        let (memory, open) = (&self.0, settle(&self.0));
+        let (memory, open) = (&self.0, scan_pending(&self.0));
         if open.len() <= BASE_SLOTS {
             let unused = (1..=BASE_SLOTS).filter(|block| open.binary_search(block).is_err());
             for (from, to) in open.iter().filter(|block| **block > BASE_SLOTS).zip(unused) {
@@ -277,28 +277,28 @@ impl Observer {
             device.write_all(&[&length.to_ne_bytes()[..], &RESEND.to_ne_bytes(), &[0; 8]].concat())?;
             discard(memory, 1..BASE_SLOTS + 1)?;
         }
-        discard(memory, BASE_SLOTS + 1..SLOTS + 1)
+        discard(memory, BASE_SLOTS + 1..MAX_SLOTS + 1)
     }
 
-    pub(crate) fn pulse(&self) -> u64 {
-        self.0.word(0, head::PULSE).load(Acquire)
+    pub(crate) fn last_heartbeat(&self) -> u64 {
+        self.0.word(0, header::HEARTBEAT).load(Acquire)
     }
 
     /// Returns by how many milliseconds the oldest request is overdue, or 0.
     pub(crate) fn overdue(&self) -> u64 {
-        let patience = self.0.word(0, head::PATIENCE).load(Acquire);
+        let deadline = self.0.word(0, header::DEADLINE).load(Acquire);
         let now = now();
         let late = |block| {
             let unique = self.0.unique(block).load(Acquire);
             let since = self.0.word(block, word::SINCE).load(Acquire);
             let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
-            if waits { now.saturating_sub(since.saturating_add(patience)) } else { 0 }
+            if waits { now.saturating_sub(since.saturating_add(deadline)) } else { 0 }
         };
-        if patience == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
+        if deadline == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
     }
 }
 
-impl Place {
+impl SharedSlot {
     /// Reads a request from the kernel and returns its full length. Bytes that do not fit the slot go to `rest`.
     pub(crate) fn receive(&self, device: &File, rest: &mut [u8], request: &mut [u8; REQUEST]) -> Result<usize, Errno> {
         let memory = &self.requests.memory;
@@ -326,23 +326,23 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for SharedSlot {
     fn drop(&mut self) {
         if self.block > BASE_SLOTS
             && let Err(error) = discard(&self.requests.memory, self.block..self.block + 1)
         {
             tracing::debug!(%error, "cannot free the memory of a request slot");
         }
-        self.requests.free().used_before.push(Reverse(self.block));
+        self.requests.free().recycled.push(Reverse(self.block));
         self.requests.freed.notify_one();
     }
 }
 
 /// Processes a dead server's requests that take no reply; returns the blocks of the others, in order.
-fn settle(memory: &Shared) -> Vec<usize> {
-    let highest = usize::try_from(memory.word(0, head::HIGHEST).load(Acquire)).unwrap_or(SLOTS);
+fn scan_pending(memory: &Shared) -> Vec<usize> {
+    let highest = usize::try_from(memory.word(0, header::HIGHEST).load(Acquire)).unwrap_or(MAX_SLOTS);
     let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
-    for block in 1..=highest.clamp(BASE_SLOTS, SLOTS) {
+    for block in 1..=highest.clamp(BASE_SLOTS, MAX_SLOTS) {
         let unique = memory.unique(block).load(Acquire);
         if unique != 0 && unique != memory.word(block, word::ANSWERED).load(Acquire) {
             memory.copy(block, &mut request);
@@ -397,11 +397,11 @@ mod tests {
     use super::*;
 
     /// Allocates slots and puts a read into each.
-    fn fill(requests: &Arc<Requests>, count: usize) -> Vec<Place> {
-        let fill = |place: &Place| {
-            let at = (place.block * BLOCK) as u64;
+    fn fill(requests: &Arc<Requests>, count: usize) -> Vec<SharedSlot> {
+        let fill = |shared_slot: &SharedSlot| {
+            let at = (shared_slot.block * BLOCK) as u64;
             requests.file().write_all_at(&(Opcode::Read as u32).to_ne_bytes(), at + 4).unwrap();
-            requests.memory.unique(place.block).store(2 * place.block as u64, Release);
+            requests.memory.unique(shared_slot.block).store(2 * shared_slot.block as u64, Release);
         };
         std::iter::repeat_with(|| requests.take()).take(count).inspect(fill).collect()
     }
@@ -409,7 +409,7 @@ mod tests {
     fn inherited(requests: &Requests) -> Vec<(usize, u64, bool)> {
         let (successor, open) = Requests::inherit(requests.file().try_clone().unwrap(), false).unwrap();
         let describe = |left: &Unanswered| {
-            (left.place.block, successor.memory.unique(left.place.block).load(Acquire), left.interrupted)
+            (left.shared_slot.block, successor.memory.unique(left.shared_slot.block).load(Acquire), left.interrupted)
         };
         let found = open.iter().map(describe).collect();
         // Simulates a kill.
@@ -420,14 +420,14 @@ mod tests {
     #[test]
     fn requests_beyond_the_base_slots_are_inherited_and_narrowed() {
         let requests = Arc::new(Requests::new().unwrap());
-        let places = fill(&requests, 3000);
-        places[2999].interrupted(6000);
+        let slots = fill(&requests, 3000);
+        slots[2999].interrupted(6000);
         let observer = Observer::new(requests.file().try_clone().unwrap()).unwrap();
         // Simulates a kernel that cannot resend requests.
         let device = File::options().write(true).open("/dev/full").unwrap();
         assert!(observer.narrow(&device).is_err());
         assert_eq!(inherited(&requests).len(), 3000);
-        places[1..2998].iter().for_each(|place| place.answered(2 * place.block as u64));
+        slots[1..2998].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
         observer.narrow(&device).unwrap();
         assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
     }
@@ -439,7 +439,7 @@ mod tests {
             first.memory.unique(1).store(2, Release);
             for death in 1..=limit {
                 let (_successor, open) = Requests::inherit(first.file().try_clone().unwrap(), by_fault).unwrap();
-                assert_eq!((open.len(), open[0].hopeless), (1, death == limit), "death {death} of {limit}");
+                assert_eq!((open.len(), open[0].poisoned), (1, death == limit), "death {death} of {limit}");
             }
         }
     }

@@ -67,7 +67,7 @@ struct Shared {
     idle: AtomicUsize,
     threads: AtomicUsize,
     /// Whether the pool has been large since the heap was last trimmed.
-    flooded: AtomicBool,
+    needs_trim: AtomicBool,
     ended: watch::Sender<bool>,
 }
 
@@ -109,7 +109,7 @@ impl Session {
             watcher: Condvar::new(),
             idle: AtomicUsize::new(0),
             threads: AtomicUsize::new(0),
-            flooded: AtomicBool::new(false),
+            needs_trim: AtomicBool::new(false),
             ended: sender,
         });
         let watched = shared.clone();
@@ -167,7 +167,7 @@ impl Session {
 
     /// Invalidates names in the kernel's cache. Must not be called on a FUSE thread or under a lock that those take: the kernel may first
     /// wait for a reply about the same directory.
-    pub fn revoke(&self, changed: &[Changed]) {
+    pub fn invalidate(&self, changed: &[Changed]) {
         let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
         if let Err(error) = own_mount::notify(&self.shared.device, &messages) {
             tracing::debug!(%error, ?changed, "the kernel had not cached a name");
@@ -175,7 +175,7 @@ impl Session {
     }
 
     /// Detaches the mount, and waits for requests in progress. After `timeout` it aborts them.
-    pub async fn umount(&self, patience: Duration) {
+    pub async fn umount(&self, timeout: Duration) {
         let mountpoint = self.mountpoint();
         let device = mount::mounted(mountpoint).ok().flatten().map(|mounted| mounted.device);
         if let Err(error) = mount::detach(mountpoint) {
@@ -186,7 +186,7 @@ impl Session {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let waited = tokio::time::timeout(patience, async {
+        let waited = tokio::time::timeout(timeout, async {
             tokio::select! {
                 () = self.ended() => {}
                 () = quiet => {}
@@ -223,6 +223,6 @@ fn invalidation(change: &Changed) -> Vec<u8> {
 }
 
 fn page_size() -> usize {
-    let told = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
-    told.and_then(|size| usize::try_from(size).ok()).unwrap_or(4096)
+    let size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
+    size.and_then(|size| usize::try_from(size).ok()).unwrap_or(4096)
 }

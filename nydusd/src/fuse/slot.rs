@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::requests::Place;
+use super::requests::SharedSlot;
 use crate::api::types::Inflight;
 
 /// One request in progress.
@@ -19,7 +19,7 @@ pub struct Slot {
     since: AtomicU64,
     interrupted: AtomicU64,
     /// The request's copy in shared memory, if failover is possible.
-    place: Option<Place>,
+    shared_slot: Option<SharedSlot>,
 }
 
 impl Slot {
@@ -34,20 +34,20 @@ impl Slot {
     /// Marks a request as answered.
     pub(crate) fn end(&self, unique: u64) {
         self.unique.store(0, Ordering::Release);
-        if let Some(place) = &self.place {
-            place.answered(unique);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.answered(unique);
         }
     }
 
     /// Marks the request as parked or not. The holder never counts a parked request as hung.
     pub(crate) fn park(&self, parked: bool) {
-        if let Some(place) = &self.place {
-            place.park(parked);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.park(parked);
         }
     }
 
-    pub(crate) fn place(&self) -> Option<&Place> {
-        self.place.as_ref()
+    pub(crate) fn shared_slot(&self) -> Option<&SharedSlot> {
+        self.shared_slot.as_ref()
     }
 
     /// Returns whether the reader of the request `unique` got a signal.
@@ -60,8 +60,8 @@ impl Slot {
         if self.unique.load(Ordering::Acquire) != unique {
             return false;
         }
-        if let Some(place) = &self.place {
-            place.interrupted(unique);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.interrupted(unique);
         }
         self.interrupted.store(unique, Ordering::Release);
         true
@@ -73,8 +73,8 @@ impl Slot {
 pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
-    pub(crate) fn add(&self, place: Option<Place>) -> Arc<Slot> {
-        let slot = Arc::new(Slot { place, ..Slot::default() });
+    pub(crate) fn add(&self, shared_slot: Option<SharedSlot>) -> Arc<Slot> {
+        let slot = Arc::new(Slot { shared_slot, ..Slot::default() });
         self.lock().insert(Arc::as_ptr(&slot).addr(), slot.clone());
         slot
     }

@@ -19,25 +19,25 @@ mod tests;
 use retries::{Repeat, Retries};
 
 /// Blocked threads per file: 32 MiB of the kernel's read-ahead.
-const PER_FILE: usize = 128;
+const MAX_PER_FILE: usize = 128;
 
 /// Limits of blocked threads, as pairs of overall and per image. The rest of the pool is for requests that do not block.
-const PER_IMAGE: [(usize, usize); 2] = [(512, 256), (896, 4)];
+const MAX_PER_IMAGE: [(usize, usize); 2] = [(512, 256), (896, 4)];
 
 /// The kernel sends no read-ahead for any image while 65,535 such requests are pending.
-const MOST_PARKED: usize = 32_768;
+const MAX_PARKED: usize = 32_768;
 
 /// The blob reader has the same deadline and should fail first, because its error names the source.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// How long a signalled reader waits if its signals are not visible. It may have been killed.
-const UNSEEN: Duration = Duration::from_millis(500);
+const INVISIBLE_READER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// See [`Waiting::overdue`].
 const OVERDUE: Duration = Duration::from_millis(300);
 
 /// How many of an image's latest parked reads are checked again: another read may have been verifying their chunks.
-const RECHECKED: usize = 64;
+const MAX_RECHECKED: usize = 64;
 
 /// A FUSE read request.
 #[derive(Debug, Clone, Copy)]
@@ -168,7 +168,7 @@ impl Waiting {
         if succeeded {
             image.progress = now;
         } else if waiter.ended != Some(End::Expired) {
-            waiter.note_failure(&mut self.retries, now);
+            waiter.record_failure(&mut self.retries, now);
         }
         let next = image.parked.iter().position(|next| image.has_thread_for(next.read.node, self.fetching))?;
         let next = image.parked.remove(next)?;
@@ -204,7 +204,7 @@ impl Waiting {
             let mut end = |waiter: &mut Waiter| {
                 let end = waiter.end(dying.get(&waiter.read.unique).copied(), progress, now);
                 if end == Some(End::Expired) {
-                    waiter.note_failure(&mut self.retries, now);
+                    waiter.record_failure(&mut self.retries, now);
                 }
                 end
             };
@@ -217,7 +217,7 @@ impl Waiting {
                 if let Some(end) = end(&mut waiter).or(shed.contains(&waiter.read.unique).then_some(End::Shed)) {
                     steps.push(Step::Drop(waiter, end));
                 } else if image.has_thread_for(waiter.read.node, self.fetching)
-                    || (left < RECHECKED && is_local(&waiter.read))
+                    || (left < MAX_RECHECKED && is_local(&waiter.read))
                 {
                     steps.push(Step::Fetch(image.begin(waiter, &mut self.fetching)));
                 } else {
@@ -234,10 +234,10 @@ impl Waiting {
         self.retries.prune(now) || !self.images.is_empty()
     }
 
-    /// Returns the latest parked reads beyond [`MOST_PARKED`] that are certainly read-ahead: their thread has sent a later request.
+    /// Returns the latest parked reads beyond [`MAX_PARKED`] that are certainly read-ahead: their thread has sent a later request.
     fn surplus(&self) -> HashSet<u64> {
         let count: usize = self.images.values().map(|image| image.parked.len()).sum();
-        if count <= MOST_PARKED {
+        if count <= MAX_PARKED {
             return HashSet::new();
         }
         let mut reads: Vec<Read> =
@@ -245,18 +245,18 @@ impl Waiting {
         reads.sort_unstable_by_key(|read| std::cmp::Reverse(read.unique));
         let mut threads = HashSet::new();
         let ahead = reads.iter().filter(|read| read.thread != 0 && !threads.insert(read.thread));
-        ahead.map(|read| read.unique).take(count - MOST_PARKED).collect()
+        ahead.map(|read| read.unique).take(count - MAX_PARKED).collect()
     }
 }
 
 impl Image {
-    fn has_thread_for(&self, file: NodeId, of_all: usize) -> bool {
-        PER_IMAGE.iter().any(|(all, own)| of_all < *all && self.fetching.len() < *own)
-            && self.files.get(&file).is_none_or(|count| *count < PER_FILE)
+    fn has_thread_for(&self, file: NodeId, total: usize) -> bool {
+        MAX_PER_IMAGE.iter().any(|(all, own)| total < *all && self.fetching.len() < *own)
+            && self.files.get(&file).is_none_or(|count| *count < MAX_PER_FILE)
     }
 
-    fn begin(&mut self, waiter: Waiter, of_all: &mut usize) -> Waiter {
-        *of_all += 1;
+    fn begin(&mut self, waiter: Waiter, total: &mut usize) -> Waiter {
+        *total += 1;
         *self.files.entry(waiter.read.node).or_default() += 1;
         waiter.slot.park(false);
         self.fetching.insert(waiter.read.unique, waiter.clone());
@@ -269,7 +269,7 @@ impl Waiter {
         self.slot.is_interrupted(self.read.unique)
     }
 
-    fn note_failure(&self, retries: &mut Retries, now: Instant) {
+    fn record_failure(&self, retries: &mut Retries, now: Instant) {
         retries.failed(&self.read, [self.first_request, self.arrived], self.is_signalled(), now);
     }
 
@@ -277,7 +277,7 @@ impl Waiter {
     fn end(&mut self, dying: Option<Option<bool>>, progress: Instant, now: Instant) -> Option<End> {
         if let Some(dying) = dying {
             let signalled = *self.signalled.get_or_insert(now);
-            if dying.unwrap_or(now >= signalled + UNSEEN) {
+            if dying.unwrap_or(now >= signalled + INVISIBLE_READER_TIMEOUT) {
                 return Some(End::Interrupted);
             }
         }

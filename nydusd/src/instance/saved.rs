@@ -11,7 +11,7 @@ use crate::config::{self, ConfigError, Extensions};
 
 /// A serializable [`Spec`]. Contains the configuration's secrets.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Recipe {
+pub(crate) struct SavedSpec {
     mountpoint: String,
     /// A path need not be UTF-8.
     source: Vec<u8>,
@@ -21,7 +21,7 @@ pub(crate) struct Recipe {
     extensions: Extensions,
 }
 
-impl Recipe {
+impl SavedSpec {
     pub(super) fn of(spec: &Spec, extensions: Extensions) -> Self {
         Self {
             mountpoint: spec.mountpoint.clone(),

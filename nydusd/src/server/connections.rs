@@ -16,32 +16,32 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::answer;
+use super::handle;
 use crate::daemon::Daemon;
 
 /// Upstream's limit.
-const MOST: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 
 /// Also the idle timeout between requests.
-const HEAD: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Disconnects clients that do not read their responses. No call takes nearly as long.
-const LIFE: Duration = Duration::from_secs(60);
+const MAX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The delay after `accept` fails, usually for lack of descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `stop` fires, then finishes the calls in progress.
 pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: CancellationToken) {
-    let turns = Arc::new(Semaphore::new(MOST));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let tasks = TaskTracker::new();
     let next = async || {
         // The semaphore is never closed.
-        let turn = turns.clone().acquire_owned().await.ok();
-        (turn, listener.accept().await)
+        let permit = permits.clone().acquire_owned().await.ok();
+        (permit, listener.accept().await)
     };
     loop {
-        let (turn, accepted) = tokio::select! {
+        let (permit, accepted) = tokio::select! {
             biased;
             () = stop.cancelled() => break,
             next = next() => next,
@@ -50,13 +50,13 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
             Ok((stream, _)) => {
                 let (daemon, stop) = (daemon.clone(), stop.clone());
                 tasks.spawn(async move {
-                    converse(stream, daemon, stop).await;
-                    drop(turn);
+                    serve_connection(stream, daemon, stop).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection to the API socket");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -65,15 +65,15 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
     tasks.wait().await;
 }
 
-async fn converse(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
+async fn serve_connection(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let daemon = daemon.clone();
-        async move { Ok::<_, Infallible>(answer(State(daemon), request.map(Body::new)).await) }
+        async move { Ok::<_, Infallible>(handle(State(daemon), request.map(Body::new)).await) }
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::time::timeout(LIFE, async {
+    let ended = tokio::time::timeout(MAX_LIFETIME, async {
         tokio::select! {
             ended = connection.as_mut() => ended,
             () = stop.cancelled() => {

@@ -6,92 +6,97 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use serde_json::json;
 
-use super::{Answer, Refusal};
+use super::{ApiError, Reply};
 use crate::api::types::{BackendMetrics, CacheMetrics, PrefetchMetrics};
 use crate::daemon::Daemon;
 use crate::instance::Instance;
 
 /// Upper bounds of the latency buckets, in milliseconds.
-const BOUNDS: [u64; 8] = [1, 20, 50, 100, 500, 1_000, 2_000, 5_000];
+const LATENCY_BOUNDS: [u64; 8] = [1, 20, 50, 100, 500, 1_000, 2_000, 5_000];
 
 /// Finds the image that matches `key` or, if the request has no id, the only image.
-fn one(daemon: &Daemon, kind: &str, key: impl Fn(&Instance) -> bool, id: bool) -> Result<Arc<Instance>, Refusal> {
+fn find_image(
+    daemon: &Daemon,
+    kind: &str,
+    key: impl Fn(&Instance) -> bool,
+    id: bool,
+) -> Result<Arc<Instance>, ApiError> {
     let all = daemon.namespace().all();
     let found = match (id, all.as_slice()) {
         (true, _) => all.iter().find(|instance| key(instance)),
         (false, [only]) => Some(only),
         (false, _) => None,
     };
-    found.cloned().ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, format!("{kind}(Metrics(Stats(NoCounter)))")))
+    found.cloned().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, format!("{kind}(Metrics(Stats(NoCounter)))")))
 }
 
-fn mounted_at(daemon: &Daemon, kind: &str, id: Option<&str>) -> Result<Arc<Instance>, Refusal> {
-    one(daemon, kind, |instance| Some(instance.mountpoint()) == id, id.is_some())
+fn mounted_at(daemon: &Daemon, kind: &str, id: Option<&str>) -> Result<Arc<Instance>, ApiError> {
+    find_image(daemon, kind, |instance| Some(instance.mountpoint()) == id, id.is_some())
 }
 
-pub(super) fn filesystem(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) fn filesystem(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "GlobalMetrics", id)?;
-    Answer::json(&instance.counters().snapshot(instance.mountpoint()))
+    Reply::json(&instance.counters().snapshot(instance.mountpoint()))
 }
 
-pub(super) fn files(daemon: &Daemon, id: Option<&str>, latest: bool) -> Result<Answer, Refusal> {
+pub(super) fn files(daemon: &Daemon, id: Option<&str>, latest: bool) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "FsFilesMetrics", id)?;
     if latest {
-        return Answer::json(&instance.counters().take_latest());
+        return Reply::json(&instance.counters().take_latest());
     }
     let files = instance.counters().files().unwrap_or_default();
-    Answer::json(&files.into_iter().map(|(ino, file)| (ino.to_string(), file)).collect::<BTreeMap<_, _>>())
+    Reply::json(&files.into_iter().map(|(ino, file)| (ino.to_string(), file)).collect::<BTreeMap<_, _>>())
 }
 
-pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "Pattern", id)?;
-    Answer::json(&instance.counters().pattern())
+    Reply::json(&instance.counters().pattern())
 }
 
-pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "Profile", id)?;
-    let failed = |error: String| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Profile({error:?})"));
+    let failed = |error: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Profile({error:?})"));
     let listed = tokio::task::spawn_blocking(move || instance.image().profiled_files()).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
-    Answer::json(&files)
+    Reply::json(&files)
 }
 
-pub(super) fn prefetch(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
-    Answer::json(&PrefetchMetrics::of(&mounted_at(daemon, "PrefetchMetrics", id)?.image().blobs))
+pub(super) fn prefetch(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
+    Reply::json(&PrefetchMetrics::of(&mounted_at(daemon, "PrefetchMetrics", id)?.image().blobs))
 }
 
-pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "BackendMetrics", id)?;
-    let counted = instance.route().counters().snapshot();
+    let counters = instance.route().counters().snapshot();
     let mut by_size = [0; 8];
-    for (sizes, bound) in counted.latency_sizes.iter().zip(BOUNDS) {
+    for (sizes, bound) in counters.latency_sizes.iter().zip(LATENCY_BOUNDS) {
         // Only buckets are recorded, so each request counts with its bucket's upper bound.
         by_size.iter_mut().zip(sizes).for_each(|(sum, count)| *sum += count * bound);
     }
-    Answer::json(&BackendMetrics {
+    Reply::json(&BackendMetrics {
         backend_type: instance.route().kind().to_owned(),
-        read_count: counted.reads,
-        read_errors: counted.errors,
-        read_amount_total: counted.asked,
-        read_cumulative_latency_millis_total: counted.latency_total,
+        read_count: counters.reads,
+        read_errors: counters.errors,
+        read_amount_total: counters.asked,
+        read_cumulative_latency_millis_total: counters.latency_total,
         read_cumulative_latency_millis_dist: by_size,
-        read_count_block_size_dist: counted.sizes,
-        read_latency_sizes_dist: counted.latency_sizes,
+        read_count_block_size_dist: counters.sizes,
+        read_latency_sizes_dist: counters.latency_sizes,
     })
 }
 
-pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let by_id = |instance: &Instance| {
         // Upstream's key is the configuration's id; a snapshotter may also use the mountpoint.
         Some(instance.spec().config.id.as_str()) == id || Some(instance.mountpoint()) == id
     };
-    let instance = one(daemon, "BlobcacheMetrics", by_id, id.is_some())?;
+    let instance = find_image(daemon, "BlobcacheMetrics", by_id, id.is_some())?;
     let store = instance.store();
     let counters = store.counters();
     let (began, ended) = (counters.prefetch_began.get(), counters.prefetch_ended.get());
     let blobs = instance.blobs();
     let prefetch = instance.spec().config.rafs.prefetch;
-    Answer::json(&CacheMetrics {
+    Reply::json(&CacheMetrics {
         underlying_files: blobs.iter().flat_map(|blob| blob.file_names()).collect(),
         store_path: store.dir().to_string_lossy().into_owned(),
         partial_hits: counters.partial_hits.get(),
@@ -113,19 +118,19 @@ pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal
 }
 
 /// Summarises the superblock of a mounted image.
-pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Answer, Refusal> {
+pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, ApiError> {
     let Some(instance) = daemon.namespace().get(mountpoint) else {
         let message = "BackendInfo(MountFilesystem(Other(\"object or filesystem doesn't exist\")))";
-        return Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, message));
+        return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message));
     };
     let bootstrap = instance.bootstrap();
-    let six = bootstrap.version() == 6;
+    let is_v6 = bootstrap.version() == 6;
     let forever = json!({"secs": 1u64 << 32, "nanos": 0});
     let prefetch = bootstrap.prefetch().map(|list| list.len()).unwrap_or_default();
-    Answer::json(&json!({
-        "magic": if six { 0xe0f5_e1e2_u32 } else { 0x5241_4653 },
-        "version": if six { 0x600 } else { 0x500 },
-        "sb_size": if six { 128 } else { 8192 },
+    Reply::json(&json!({
+        "magic": if is_v6 { 0xe0f5_e1e2_u32 } else { 0x5241_4653 },
+        "version": if is_v6 { 0x600 } else { 0x500 },
+        "sb_size": if is_v6 { 128 } else { 8192 },
         "root_inode": bootstrap.root().0,
         "chunk_size": bootstrap.chunk_size(),
         "batch_size": 0,
@@ -145,22 +150,22 @@ pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Answer, Re
         "entry_timeout": forever,
         "is_chunk_dict": false,
         "meta_blkaddr": 0,
-        "root_nid": if six { bootstrap.root().0 } else { 0 },
+        "root_nid": if is_v6 { bootstrap.root().0 } else { 0 },
         "chunk_table_offset": 0,
         "chunk_table_size": 0,
     }))
 }
 
-pub(super) fn config(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+pub(super) fn config(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let values = daemon.dynamic(id);
-    Answer::json(&values)
+    Reply::json(&values)
 }
 
 pub(super) fn set_config(
     daemon: &Daemon,
     id: Option<&str>,
     values: &BTreeMap<String, String>,
-) -> Result<Answer, Refusal> {
-    let refused = || Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)");
-    if daemon.set_dynamic(id, values) { Ok(Answer::Nothing) } else { Err(refused()) }
+) -> Result<Reply, ApiError> {
+    let refused = || ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)");
+    if daemon.set_dynamic(id, values) { Ok(Reply::NoContent) } else { Err(refused()) }
 }

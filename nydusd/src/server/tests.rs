@@ -23,7 +23,7 @@ fn daemon() -> Daemon {
 
 async fn call(daemon: &Daemon, method: &str, uri: &str, body: &str) -> (u16, String) {
     let request = Request::builder().method(method).uri(uri).body(Body::from(body.to_owned())).unwrap();
-    let response = answer(State(daemon.clone()), request).await;
+    let response = handle(State(daemon.clone()), request).await;
     assert_eq!(response.headers()["server"], "Nydus API");
     let status = response.status().as_u16();
     let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
@@ -130,7 +130,7 @@ async fn answers_have_the_known_keys() {
 
 #[tokio::test]
 async fn a_body_that_is_too_long_is_refused() {
-    let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY + 1)).await;
+    let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY_SIZE + 1)).await;
     assert_eq!(status, 400);
     assert!(body.contains("UNDEFINED"), "{body}");
 }
@@ -162,15 +162,15 @@ async fn send(path: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(path).await.unwrap();
     // The server may close the connection before it has read everything.
     let _ = stream.write_all(bytes).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test]
 async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_answered() {
     let (_dir, path, api) = served();
-    let halves: [&[u8]; 4] = [
+    let partial: [&[u8]; 4] = [
         b"",
         b"GET /api/v1/dae",
         b"GET /api/v1/daemon HTTP/1.1\r\nHost: x\r\nX-Slow: ",
@@ -180,17 +180,17 @@ async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_
     let slow: Vec<_> = (0..300)
         .map(|at| {
             let path = path.clone();
-            tokio::spawn(async move { send(&path, halves[at % halves.len()]).await })
+            tokio::spawn(async move { send(&path, partial[at % partial.len()]).await })
         })
         .collect();
     let client = Client::new(&path).with_timeout(Duration::from_secs(20));
     client.info().await.unwrap();
     for slow in slow {
-        let answer =
+        let response =
             tokio::time::timeout(Duration::from_secs(25), slow).await.expect("a slow client was kept").unwrap();
         assert!(
-            answer.is_empty() || answer.starts_with("HTTP/1.1 400") || answer.starts_with("HTTP/1.1 408"),
-            "{answer}"
+            response.is_empty() || response.starts_with("HTTP/1.1 400") || response.starts_with("HTTP/1.1 408"),
+            "{response}"
         );
     }
     api.close().await;
@@ -207,8 +207,8 @@ async fn bodies_without_end_and_noise_are_refused_and_the_next_call_is_answered(
     let long_head = [b"GET /".to_vec(), vec![b'a'; 1 << 20]].concat();
     let many_headers = [b"GET / HTTP/1.1\r\n".to_vec(), b"A: b\r\n".repeat(5000), b"\r\n".to_vec()].concat();
     for bytes in [endless, [chunked, vec![b'x'; 1 << 20]].concat(), long_head, many_headers, vec![0; 4096]] {
-        let answer = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes)).await.expect("it ends");
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{answer}");
+        let response = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes)).await.expect("it ends");
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
         client.info().await.unwrap();
     }
 }
@@ -234,8 +234,8 @@ async fn a_pipe_is_no_bootstrap_and_keeps_nobody_waiting() {
     let config = serde_json::json!({"device": {"backend": {"type": "localfs", "config": {"dir": "/nonexistent"}},
         "cache": {"type": "blobcache", "config": {"work_dir": dir.path()}}}, "mode": "direct"});
     let body = serde_json::to_string(&MountRequest::rafs(pipe.to_str().unwrap(), config.to_string())).unwrap();
-    let (status, answer) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &body).await;
-    assert!(status == 500 && answer.contains("not a regular file"), "{status} {answer}");
+    let (status, response) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &body).await;
+    assert!(status == 500 && response.contains("not a regular file"), "{status} {response}");
 }
 
 proptest! {
@@ -254,8 +254,8 @@ proptest! {
         ],
     ) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        if let Err(refusal) = Call::read(&method, path, &query(&text), &body) {
-            prop_assert!(refusal.status.is_client_error() && !refusal.message.is_empty());
+        if let Err(error) = Call::parse(&method, path, &query(&text), &body) {
+            prop_assert!(error.status.is_client_error() && !error.message.is_empty());
         }
     }
 }

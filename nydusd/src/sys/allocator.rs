@@ -12,7 +12,7 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 const ARENAS: libc::c_int = 2;
 
 /// Limits retained memory: dozens of threads each fetch and decode a chunk occasionally. Call before other threads exist.
-pub(crate) fn be_modest() {
+pub(crate) fn limit_arenas() {
     // SAFETY: `mallopt` takes two integers, and no other thread allocates yet. On failure the setting is unchanged.
     #[cfg(target_env = "gnu")]
     unsafe {
@@ -21,7 +21,7 @@ pub(crate) fn be_modest() {
 }
 
 /// Returns free heap pages to the kernel, also those between allocations. Other allocations block meanwhile.
-pub(crate) fn give_back() {
+pub(crate) fn trim_heap() {
     // SAFETY: `malloc_trim` takes an integer and locks the arenas.
     #[cfg(target_env = "gnu")]
     unsafe {

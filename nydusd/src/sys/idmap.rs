@@ -15,11 +15,11 @@ use nix::unistd::Pid;
 /// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of `/proc/PID/uid_map`.
 pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
-    let (source, at) = (text(source)?, text(at)?);
+    let (source, at) = (c_path(source)?, c_path(at)?);
     // SAFETY: the call reads the path, which outlives it, and returns a new descriptor.
     let tree = unsafe {
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
-        let tree = done(syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags))?;
+        let tree = check(syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags))?;
         OwnedFd::from_raw_fd(i32::try_from(tree).map_err(io::Error::other)?)
     };
     let attributes = mount_attr {
@@ -32,33 +32,40 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
     // SAFETY: the calls read the paths and the structure, whose size is passed; all outlive the calls.
     unsafe {
         let (from, size) = (tree.as_raw_fd(), size_of::<mount_attr>());
-        done(syscall(libc::SYS_mount_setattr, from, empty.as_ptr(), libc::AT_EMPTY_PATH, &raw const attributes, size))?;
+        check(syscall(
+            libc::SYS_mount_setattr,
+            from,
+            empty.as_ptr(),
+            libc::AT_EMPTY_PATH,
+            &raw const attributes,
+            size,
+        ))?;
         let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
-        done(syscall(libc::SYS_move_mount, from, empty.as_ptr(), libc::AT_FDCWD, at.as_ptr(), flags))?;
+        check(syscall(libc::SYS_move_mount, from, empty.as_ptr(), libc::AT_FDCWD, at.as_ptr(), flags))?;
     }
     Ok(())
 }
 
 /// Returns a user namespace with these mappings and no processes.
 fn namespace(users: &str, groups: &str) -> io::Result<File> {
-    let child = Inhabitant::new()?;
-    let place = |name: &str| format!("/proc/{}/{name}", child.0);
-    std::fs::write(place("uid_map"), users)?;
-    std::fs::write(place("gid_map"), groups)?;
-    File::open(place("ns/user"))
+    let child = NamespaceProcess::new()?;
+    let proc_file = |name: &str| format!("/proc/{}/{name}", child.0);
+    std::fs::write(proc_file("uid_map"), users)?;
+    std::fs::write(proc_file("gid_map"), groups)?;
+    File::open(proc_file("ns/user"))
 }
 
 /// An idle process in a new user namespace, which only a process can create. Killed when dropped.
-struct Inhabitant(Pid);
+struct NamespaceProcess(Pid);
 
-impl Inhabitant {
+impl NamespaceProcess {
     fn new() -> io::Result<Self> {
         let none: c_long = 0;
         let flags = c_long::from(libc::CLONE_NEWUSER | libc::SIGCHLD);
         // SAFETY: without a new stack, `clone` behaves like `fork` and copies only this thread. Locks of other threads stay locked in the
         // child, so it makes only system calls.
         unsafe {
-            let pid = done(syscall(libc::SYS_clone, flags, none, none, none, none))?;
+            let pid = check(syscall(libc::SYS_clone, flags, none, none, none, none))?;
             if pid == 0 {
                 syscall(
                     libc::SYS_prctl,
@@ -77,7 +84,7 @@ impl Inhabitant {
     }
 }
 
-impl Drop for Inhabitant {
+impl Drop for NamespaceProcess {
     fn drop(&mut self) {
         if let Err(error) = kill(self.0, Signal::SIGKILL).and_then(|()| waitpid(self.0, None)) {
             tracing::warn!(%error, pid = self.0.as_raw(), "cannot reap the ID mapping process");
@@ -85,10 +92,10 @@ impl Drop for Inhabitant {
     }
 }
 
-fn done(returned: c_long) -> io::Result<c_long> {
+fn check(returned: c_long) -> io::Result<c_long> {
     if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(returned) }
 }
 
-fn text(path: &Path) -> io::Result<CString> {
+fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }

@@ -14,7 +14,7 @@ use nix::unistd::{getgid, getuid};
 const PAGES: usize = 256;
 
 /// The `max_read` mount option for any page size: 1 MiB and, as upstream, one page for the header.
-const MOST_READ: usize = (1 << 20) + 4096;
+const MAX_READ: usize = (1 << 20) + 4096;
 
 /// Returns the buffer size for requests and replies with their headers. The kernel rejects reads into a smaller buffer.
 pub(crate) fn buffer(page: usize) -> usize {
@@ -29,7 +29,7 @@ pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
         flags |= MsFlags::MS_RDONLY;
     }
     let options = format!(
-        "default_permissions,fd={},rootmode=40000,user_id={},group_id={},max_read={MOST_READ},allow_other",
+        "default_permissions,fd={},rootmode=40000,user_id={},group_id={},max_read={MAX_READ},allow_other",
         device.as_raw_fd(),
         getuid(),
         getgid(),
@@ -58,13 +58,13 @@ pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mounted>> {
 
 /// Resolves symbolic links, as the mount table does, without accessing the mount itself.
 fn resolved(mountpoint: &Path) -> PathBuf {
-    let place = std::fs::read_link(mountpoint).map_or_else(
+    let path = std::fs::read_link(mountpoint).map_or_else(
         |_| mountpoint.to_owned(),
         |target| mountpoint.parent().map_or_else(|| target.clone(), |parent| parent.join(&target)),
     );
-    match (place.parent().and_then(|parent| parent.canonicalize().ok()), place.file_name()) {
+    match (path.parent().and_then(|parent| parent.canonicalize().ok()), path.file_name()) {
         (Some(parent), Some(name)) => parent.join(name),
-        _ => place,
+        _ => path,
     }
 }
 
@@ -72,8 +72,8 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     table.split(|&byte| byte == b'\n').rev().find_map(|line| {
         let mut fields = line.split(|&byte| byte == b' ');
         let device = fields.nth(2)?;
-        let place = unescape(fields.nth(1)?);
-        if place != mountpoint {
+        let path = unescape(fields.nth(1)?);
+        if path != mountpoint {
             return None;
         }
         let fstype = fields.skip_while(|field| *field != b"-").nth(1)?;
@@ -84,7 +84,7 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
 
 /// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay does not keep a
 /// mount busy, so the mount tables must be read.
-pub(crate) fn is_below_an_overlay(mountpoint: &Path) -> io::Result<bool> {
+pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
     let mountpoint = resolved(mountpoint);
     if has_overlay_on(&std::fs::read("/proc/self/mountinfo")?, &mountpoint) {
         return Ok(true);
@@ -178,21 +178,21 @@ mod tests {
         for page in [4096, 16 << 10, 64 << 10] {
             // The kernel's minimum, given the largest write that the library announces.
             let request = size_of::<InHeader>() + size_of::<WriteIn>() + PAGES * page;
-            let reply = size_of::<OutHeader>() + MOST_READ.min(PAGES * page);
-            let least = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);
-            assert!(buffer(page) >= least, "pages of {page} bytes");
+            let reply = size_of::<OutHeader>() + MAX_READ.min(PAGES * page);
+            let min = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);
+            assert!(buffer(page) >= min, "pages of {page} bytes");
         }
     }
 
     #[test]
     fn the_uppermost_mount_at_a_place_with_blanks_is_found() {
-        let (place, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
+        let (path, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
         let table = format!(
             "36 35 98:0 / {escaped} rw,noatime master:1 - ext4 /dev/root rw\n\
              37 36 0:51 / {escaped} ro - fuse rafs ro,user_id=0\n\
              38 36 0:52 / /mnt/other ro - tmpfs none ro\n"
         );
-        let found = find(table.as_bytes(), place).expect("it is in the table");
+        let found = find(table.as_bytes(), path).expect("it is in the table");
         assert_eq!(found, Mounted { device: "0:51".to_owned(), fstype: "fuse".to_owned() });
         assert_eq!(find(table.as_bytes(), Path::new("/mnt")), None);
     }

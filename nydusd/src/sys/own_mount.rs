@@ -24,7 +24,7 @@ use nix::unistd::{ForkResult, Pid, fork, read, write};
 /// Makes the kernel cache the attributes of `path`, including the absence of a birth time.
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    apart(None, || {
+    run_isolated(None, || {
         let (mask, mut found) = (libc::STATX_BASIC_STATS | libc::STATX_BTIME, std::mem::MaybeUninit::uninit());
         // SAFETY: `path` is NUL-terminated, and `found` has room for the result.
         let result =
@@ -39,7 +39,7 @@ pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
     if messages.is_empty() {
         return Ok(());
     }
-    apart(Some(device.as_raw_fd()), || {
+    run_isolated(Some(device.as_raw_fd()), || {
         let mut outcome = Ok(());
         for message in messages {
             outcome = outcome.and(write(device, message).map(drop));
@@ -49,7 +49,7 @@ pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
 }
 
 /// Runs `calls` in a child that has only the descriptor `keep`, or on this thread if that fails. `calls` must neither allocate nor lock.
-fn apart(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
+fn run_isolated(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
     match in_child(keep, &calls) {
         Ok(WaitStatus::Exited(_, 0)) => Ok(()),
         Ok(WaitStatus::Exited(_, errno)) => Err(io::Error::from_raw_os_error(errno)),
@@ -102,7 +102,7 @@ impl Opener {
     /// Opens `path` and returns its inode number.
     pub(crate) fn open(&mut self, path: &Path, deadline: Instant) -> io::Result<u64> {
         let path = CString::new(path.as_os_str().as_bytes())?;
-        let ask = |mut child: UnixStream| {
+        let request = |mut child: UnixStream| {
             let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
             let mut number = [0; 8];
             child.set_read_timeout(Some(left))?;
@@ -110,29 +110,29 @@ impl Opener {
             child.read_exact(&mut number)?;
             Ok::<_, io::Error>((child, u64::from_ne_bytes(number)))
         };
-        let (child, number) = match self.0.take().map(ask) {
+        let (child, number) = match self.0.take().map(request) {
             Some(Ok(answered)) => answered,
             _ if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
-            _ => ask(Self::start()?)?,
+            _ => request(Self::start()?)?,
         };
         self.0 = Some(child);
         if number == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(number) }
     }
 
     fn start() -> io::Result<UnixStream> {
-        let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        let theirs = UnixStream::from(theirs);
-        theirs.set_read_timeout(Some(Duration::from_secs(1)))?;
-        let child = spawn(Some(theirs.as_raw_fd()), || {
+        let (local, remote) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        let remote = UnixStream::from(remote);
+        remote.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let child = spawn(Some(remote.as_raw_fd()), || {
             let (mut path, mut kept) = ([0; libc::PATH_MAX as usize], [const { None }; 512]);
             set_name(c"nydus-opener")?;
-            for turn in (0..kept.len()).cycle() {
-                let length = read(&theirs, &mut path)?;
+            for index in (0..kept.len()).cycle() {
+                let length = read(&remote, &mut path)?;
                 let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
                 let path = CStr::from_bytes_until_nul(&path[..length]).map_err(|_| Errno::EINVAL)?;
-                kept[turn] = open(path, flags, Mode::empty()).ok();
-                let number = kept[turn].as_ref().and_then(|file| fstat(file).ok()).map_or(0, |found| found.st_ino);
-                write(&theirs, &number.to_ne_bytes())?;
+                kept[index] = open(path, flags, Mode::empty()).ok();
+                let number = kept[index].as_ref().and_then(|file| fstat(file).ok()).map_or(0, |found| found.st_ino);
+                write(&remote, &number.to_ne_bytes())?;
             }
             Ok(())
         })?;
@@ -140,6 +140,6 @@ impl Opener {
             let status = wait(child);
             tracing::trace!(?status, "nydus-opener has ended");
         })?;
-        Ok(ours.into())
+        Ok(local.into())
     }
 }

@@ -130,7 +130,7 @@ impl Drop for Shared {
 }
 
 /// Returns a pidfd, which becomes readable when the process exits.
-pub(crate) fn process(pid: i32) -> io::Result<OwnedFd> {
+pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: the call takes two integers and returns a new descriptor.
     unsafe {
         let descriptor = libc::syscall(libc::SYS_pidfd_open, pid, 0);

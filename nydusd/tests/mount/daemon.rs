@@ -14,7 +14,7 @@ pub(crate) fn can_mount() -> bool {
 }
 
 /// Returns whether all `programs` are installed.
-pub(crate) fn has(programs: &[&str]) -> bool {
+pub(crate) fn has_programs(programs: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
     programs.iter().all(|program| able(dirs.iter().any(|dir| dir.join(program).exists()), program))
@@ -30,7 +30,7 @@ fn able(able: bool, need: &str) -> bool {
 }
 
 /// Half the default read deadline: an operation that takes less has not waited for an unresponsive backend.
-pub(crate) const SOONER: Duration = Duration::from_secs(30);
+pub(crate) const HALF_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -41,9 +41,9 @@ pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 /// The directory of one daemon: mountpoint, cache, socket and log.
-pub(crate) struct Place(pub(crate) tempfile::TempDir);
+pub(crate) struct Sandbox(pub(crate) tempfile::TempDir);
 
-impl Place {
+impl Sandbox {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["mnt", "cache"] {
@@ -128,7 +128,7 @@ impl Place {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        Daemon { place: self, child }
+        Daemon { sandbox: self, child }
     }
 
     /// Starts a daemon that mounts one image from the command line.
@@ -146,20 +146,20 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Sandbox {
     fn drop(&mut self) {
         let _ = nix::mount::umount2(&self.mnt(), nix::mount::MntFlags::MNT_DETACH);
     }
 }
 
 pub(crate) struct Daemon<'a> {
-    place: &'a Place,
+    sandbox: &'a Sandbox,
     child: Child,
 }
 
 impl Daemon<'_> {
     pub(crate) fn client(&self) -> Client {
-        Client::new(self.place.path("api.sock"))
+        Client::new(self.sandbox.path("api.sock"))
     }
 
     pub(crate) fn pid(&self) -> Pid {
@@ -191,9 +191,9 @@ impl Drop for Daemon<'_> {
         let _ = self.child.kill();
         // Aborts the connection, in case a thread of the daemon waits for it.
         if std::thread::panicking() {
-            let _ = nix::mount::umount2(&self.place.mnt(), nix::mount::MntFlags::MNT_FORCE);
+            let _ = nix::mount::umount2(&self.sandbox.mnt(), nix::mount::MntFlags::MNT_FORCE);
         }
         let _ = self.child.wait();
-        let _ = nix::mount::umount2(&self.place.mnt(), nix::mount::MntFlags::MNT_DETACH);
+        let _ = nix::mount::umount2(&self.sandbox.mnt(), nix::mount::MntFlags::MNT_DETACH);
     }
 }

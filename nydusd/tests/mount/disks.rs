@@ -10,26 +10,26 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::Signal;
 use nydus_test_support::disk::Disk;
 
-use super::BUILT;
-use super::daemon::{Daemon, Place, can_mount, has};
+use super::DIR_BUILD_DIFFS;
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::disk::{Tmpfs, drop_pages, drop_pages_below};
 use super::fixture::{describe, differences, file, manifest};
-use super::origin::{Mood, Origin};
+use super::registry::{Behavior, TestRegistry};
 
-const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-struct Bed {
-    place: Place,
-    origin: Origin,
+struct Fixture {
+    sandbox: Sandbox,
+    registry: TestRegistry,
 }
 
-impl Bed {
+impl Fixture {
     fn new() -> Self {
-        Self { place: Place::new(), origin: Origin::serve(file("v6-none", "blobs"), Mood::Serve) }
+        Self { sandbox: Sandbox::new(), registry: TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve) }
     }
 
     fn cache(&self) -> PathBuf {
-        self.place.path("cache")
+        self.sandbox.path("cache")
     }
 
     fn start(&self) -> Daemon<'_> {
@@ -37,14 +37,14 @@ impl Bed {
     }
 
     fn start_as(&self, command: Command) -> Daemon<'_> {
-        self.place.start_as(command, &file("v6-none", "bootstrap"), &self.place.config(self.origin.backend()))
+        self.sandbox.start_as(command, &file("v6-none", "bootstrap"), &self.sandbox.config(self.registry.backend()))
     }
 
     /// Reads the whole image, bypassing the page cache, and compares it with the manifest.
     fn check(&self, when: &str) {
-        drop_pages_below(&self.place.mnt());
-        let found = differences(&describe(&self.place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
-        assert_eq!(found, Vec::<String>::new(), "{when}\n{}", self.place.log());
+        drop_pages_below(&self.sandbox.mnt());
+        let found = differences(&describe(&self.sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
+        assert_eq!(found, Vec::<String>::new(), "{when}\n{}", self.sandbox.log());
     }
 
     /// Returns the cache file with this suffix.
@@ -64,15 +64,15 @@ impl Bed {
     }
 
     fn assert_warned(&self, what: &str) {
-        let log = self.place.log();
+        let log = self.sandbox.log();
         assert!(log.lines().any(|line| line.contains("WARN") && line.contains(what)), "no warning of {what:?}:\n{log}");
     }
 
     /// As `check`, with the registry stalled.
     fn check_warm(&self, when: &str) {
-        self.origin.set(Mood::Hold);
+        self.registry.set(Behavior::Stall);
         self.check(when);
-        self.origin.set(Mood::Serve);
+        self.registry.set(Behavior::Serve);
     }
 }
 
@@ -94,111 +94,111 @@ fn a_full_disk_fails_no_read_and_is_used_again_when_it_has_room() {
     if !can_mount() {
         return;
     }
-    let bed = Bed::new();
-    let disk = Tmpfs::mount(&bed.cache(), "size=2m");
-    let daemon = bed.start();
-    bed.check("full");
-    bed.assert_warned("No space left on device");
+    let fixture = Fixture::new();
+    let disk = Tmpfs::mount(&fixture.cache(), "size=2m");
+    let daemon = fixture.start();
+    fixture.check("full");
+    fixture.assert_warned("No space left on device");
     disk.remount("size=64m");
-    bed.check("with room");
-    bed.check_warm("warm");
+    fixture.check("with room");
+    fixture.check_warm("warm");
     stop(daemon);
 }
 
 #[test]
 fn a_disk_that_cannot_be_read_any_more_fails_no_read() {
-    if !can_mount() || !has(&["mkfs.ext4"]) {
+    if !can_mount() || !has_programs(&["mkfs.ext4"]) {
         return;
     }
-    let bed = Bed::new();
-    let disk = Disk::mount(&bed.cache(), 64).unwrap();
+    let fixture = Fixture::new();
+    let disk = Disk::mount(&fixture.cache(), 64).unwrap();
     disk.continue_on_errors().unwrap();
-    let _daemon = bed.start();
-    bed.check("well");
-    let before = bed.origin.requests();
-    bed.drop_cache_pages();
+    let _daemon = fixture.start();
+    fixture.check("well");
+    let before = fixture.registry.requests();
+    fixture.drop_cache_pages();
     disk.lose_all_behind(2).unwrap();
-    let error = std::fs::read(bed.data()).expect_err("the disk is broken");
+    let error = std::fs::read(fixture.data()).expect_err("the disk is broken");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    bed.check("broken");
-    assert!(bed.origin.requests() > before, "nothing was fetched again: the disk was not broken");
-    bed.assert_warned("Input/output error");
+    fixture.check("broken");
+    assert!(fixture.registry.requests() > before, "nothing was fetched again: the disk was not broken");
+    fixture.assert_warned("Input/output error");
 }
 
 #[test]
 fn writes_that_fail_fail_no_read() {
-    if !can_mount() || !has(&["strace"]) {
+    if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
-    let bed = Bed::new();
-    let daemon = bed.start_as(failing("pwrite64", "EIO"));
-    bed.check("without writes");
-    bed.assert_warned("Input/output error");
+    let fixture = Fixture::new();
+    let daemon = fixture.start_as(failing("pwrite64", "EIO"));
+    fixture.check("without writes");
+    fixture.assert_warned("Input/output error");
     stop(daemon);
-    let _daemon = bed.start();
-    bed.check("with writes again");
-    bed.check_warm("warm");
+    let _daemon = fixture.start();
+    fixture.check("with writes again");
+    fixture.check_warm("warm");
 }
 
 #[test]
 fn what_could_not_be_synced_is_not_believed() {
-    if !can_mount() || !has(&["strace"]) {
+    if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
-    let bed = Bed::new();
-    let daemon = bed.start_as(failing("fdatasync", "EIO"));
-    bed.check("without syncs");
+    let fixture = Fixture::new();
+    let daemon = fixture.start_as(failing("fdatasync", "EIO"));
+    fixture.check("without syncs");
     stop(daemon);
-    bed.assert_warned("cannot sync cache file");
+    fixture.assert_warned("cannot sync cache file");
     // Simulates a machine crash: one block never reached the disk, and the mtime is unchanged.
-    let time = std::fs::metadata(bed.data()).unwrap().modified().unwrap();
-    let data = File::options().write(true).open(bed.data()).unwrap();
+    let time = std::fs::metadata(fixture.data()).unwrap().modified().unwrap();
+    let data = File::options().write(true).open(fixture.data()).unwrap();
     data.write_all_at(&[0; 4096], 0).unwrap();
     data.set_modified(time).unwrap();
-    let _daemon = bed.start();
-    bed.check("with syncs again");
+    let _daemon = fixture.start();
+    fixture.check("with syncs again");
 }
 
 #[test]
 fn a_disk_that_turns_read_only_in_the_middle_fails_no_read() {
-    if !can_mount() || !has(&["mkfs.ext4", "findmnt"]) {
+    if !can_mount() || !has_programs(&["mkfs.ext4", "findmnt"]) {
         return;
     }
-    let bed = Bed::new();
-    let disk = Disk::mount(&bed.cache(), 64).unwrap();
-    let daemon = bed.start();
-    assert!(std::fs::read(bed.place.mnt().join("hl-in-root")).is_ok());
+    let fixture = Fixture::new();
+    let disk = Disk::mount(&fixture.cache(), 64).unwrap();
+    let daemon = fixture.start();
+    assert!(std::fs::read(fixture.sandbox.mnt().join("hl-in-root")).is_ok());
     disk.find_error().unwrap();
-    std::fs::write(bed.cache().join("probe"), "x").expect_err("the disk is read-only");
-    bed.check("read-only");
-    bed.check("read-only, again");
+    std::fs::write(fixture.cache().join("probe"), "x").expect_err("the disk is read-only");
+    fixture.check("read-only");
+    fixture.check("read-only, again");
     stop(daemon);
     // Now the cache files cannot even be recreated.
-    let _daemon = bed.start();
-    bed.check("read-only from the start");
+    let _daemon = fixture.start();
+    fixture.check("read-only from the start");
 }
 
 #[test]
 fn a_power_cut_leaves_nothing_that_is_believed_wrongly() {
-    if !can_mount() || !has(&["mkfs.ext4", "python3"]) {
+    if !can_mount() || !has_programs(&["mkfs.ext4", "python3"]) {
         return;
     }
-    let bed = Bed::new();
-    let mut disk = Disk::mount(&bed.cache(), 64).unwrap();
-    let mut daemon = bed.start();
-    let files = super::large_files(&bed.place.mnt());
+    let fixture = Fixture::new();
+    let mut disk = Disk::mount(&fixture.cache(), 64).unwrap();
+    let mut daemon = fixture.start();
+    let files = super::large_files(&fixture.sandbox.mnt());
     for path in &files[..files.len() / 2] {
         std::fs::read(path).unwrap();
     }
     disk.cut_power().unwrap();
-    bed.check("without power for the disk");
+    fixture.check("without power for the disk");
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
     drop(daemon);
     disk.start_again().unwrap();
-    let _daemon = bed.start();
-    bed.check("after the cut");
-    bed.check_warm("warm");
+    let _daemon = fixture.start();
+    fixture.check("after the cut");
+    fixture.check_warm("warm");
 }
 
 #[test]
@@ -206,19 +206,19 @@ fn nothing_on_the_disk_is_mapped_into_memory() {
     if !can_mount() {
         return;
     }
-    let bed = Bed::new();
-    let daemon = bed.start();
-    bed.check("cold");
+    let fixture = Fixture::new();
+    let daemon = fixture.start();
+    fixture.check("cold");
     let maps = std::fs::read_to_string(format!("/proc/{}/maps", daemon.pid())).unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_nydusd")).canonicalize().unwrap();
-    let strange: Vec<&str> = maps
+    let unexpected: Vec<&str> = maps
         .lines()
         .filter(|line| line.split_whitespace().nth(5).is_some_and(|path| path.starts_with('/')))
         .filter(|line| !line.ends_with(program.to_str().unwrap()) && !line.contains(".so"))
         // A sealed memfd.
         .filter(|line| !line.contains("/memfd:nydusd-requests"))
         .collect();
-    assert_eq!(strange, Vec::<&str>::new(), "a file that shrinks would kill the daemon with SIGBUS");
+    assert_eq!(unexpected, Vec::<&str>::new(), "a file that shrinks would kill the daemon with SIGBUS");
 }
 
 /// Damages the cache files at `data` and `map`.
@@ -270,51 +270,51 @@ fn whatever_is_done_to_the_files_of_a_running_daemon_or_between_two_gives_no_wro
 }
 
 fn survives(what: &str, damage: Damage) {
-    let bed = Bed::new();
-    let daemon = bed.start();
-    bed.check("cold");
-    damage(&bed.data(), &bed.cache_file(".chunk_map"));
-    bed.check(what);
-    damage(&bed.data(), &bed.cache_file(".chunk_map"));
+    let fixture = Fixture::new();
+    let daemon = fixture.start();
+    fixture.check("cold");
+    damage(&fixture.data(), &fixture.cache_file(".chunk_map"));
+    fixture.check(what);
+    damage(&fixture.data(), &fixture.cache_file(".chunk_map"));
     stop(daemon);
-    let mut daemon = bed.start();
-    bed.check(&format!("{what}, then an orderly end"));
+    let mut daemon = fixture.start();
+    fixture.check(&format!("{what}, then an orderly end"));
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
     drop(daemon);
-    damage(&bed.data(), &bed.cache_file(".chunk_map"));
-    let _daemon = bed.start();
-    bed.check(&format!("{what}, after a kill"));
+    damage(&fixture.data(), &fixture.cache_file(".chunk_map"));
+    let _daemon = fixture.start();
+    fixture.check(&format!("{what}, after a kill"));
 }
 
 #[test]
 fn a_clock_that_jumps_by_a_day_stops_nothing() {
-    if !can_mount() || !has(&[LIBRARY]) {
+    if !can_mount() || !has_programs(&[LIBFAKETIME]) {
         return;
     }
-    let bed = Bed::new();
-    let clock = bed.place.path("clock");
+    let fixture = Fixture::new();
+    let clock = fixture.sandbox.path("clock");
     std::fs::write(&clock, "+0").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
-    command.env("LD_PRELOAD", LIBRARY).env("FAKETIME_TIMESTAMP_FILE", &clock).env("FAKETIME_NO_CACHE", "1");
+    command.env("LD_PRELOAD", LIBFAKETIME).env("FAKETIME_TIMESTAMP_FILE", &clock).env("FAKETIME_NO_CACHE", "1");
     // Setting the clock changes neither the monotonic clock nor file times.
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
-    let daemon = bed.start_as(command);
-    let files = super::large_files(&bed.place.mnt());
+    let daemon = fixture.start_as(command);
+    let files = super::large_files(&fixture.sandbox.mnt());
     for (jump, path) in ["+1d", "-1d", "+0"].into_iter().zip(&files) {
         std::fs::write(&clock, jump).unwrap();
         std::fs::read(path).unwrap();
-        bed.origin.set(Mood::Hold);
+        fixture.registry.set(Behavior::Stall);
         std::thread::sleep(Duration::from_millis(300));
-        bed.origin.set(Mood::Serve);
+        fixture.registry.set(Behavior::Serve);
         std::fs::read(path).unwrap();
     }
     std::fs::write(&clock, "-1d").unwrap();
-    bed.check("a day ago");
+    fixture.check("a day ago");
     stop(daemon);
-    let (log, day) = (bed.place.log(), "[2026-07-20".len());
+    let (log, day) = (fixture.sandbox.log(), "[2026-07-20".len());
     let days = (log.lines().next().map(|line| &line[..day]), log.lines().last().map(|line| &line[..day]));
     assert_ne!(days.0, days.1, "the clock did not jump");
-    let _daemon = bed.start();
-    bed.check_warm("today");
+    let _daemon = fixture.start();
+    fixture.check_warm("today");
 }

@@ -13,17 +13,17 @@ use nydusd::api::types::DaemonState;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Place, can_mount, has, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
 use super::fixture::{describe, differences, file, manifest};
-use super::origin::{Mood, Origin};
 use super::readers::reader;
-use super::{BUILT, block_on};
+use super::registry::{Behavior, TestRegistry};
+use super::{DIR_BUILD_DIFFS, block_on};
 
-pub(crate) fn held<'a>(place: &'a Place, more: &[&str]) -> Daemon<'a> {
+pub(crate) fn start_with_holder<'a>(sandbox: &'a Sandbox, more: &[&str]) -> Daemon<'a> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
     command.env(VARIABLE, ON);
-    let daemon = place.spawn_as(command, more);
-    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(place.path("api.sock")).is_ok());
+    let daemon = sandbox.spawn_as(command, more);
+    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
     daemon
 }
 
@@ -42,24 +42,24 @@ pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
 }
 
 /// Stops a successor, which is not a child of the test.
-pub(crate) fn end(place: &Place, holder: &HolderClient) {
+pub(crate) fn end(sandbox: &Sandbox, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-    wait_for("the end of nydusd and its holder", || holder.status().is_err() && !place.path("api.sock").exists());
+    wait_for("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists());
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(place.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
+    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
 }
 
 #[test]
 fn readers_do_not_notice_that_nydusd_is_killed() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut first = held(&place, &[]);
-    let holder = HolderClient::of(&place.path("api.sock"));
-    let config = place.config(origin.backend()).to_string();
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let config = sandbox.config(registry.backend()).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     for name in ["/1", "/deep/er"] {
         block_on(first.client().mount(name, &request)).unwrap();
@@ -68,13 +68,13 @@ fn readers_do_not_notice_that_nydusd_is_killed() {
     let expected = manifest("manifest-base.jsonl");
     std::thread::scope(|scope| {
         for name in ["1", "deep/er", "1"] {
-            let at = place.mnt().join(name);
+            let at = sandbox.mnt().join(name);
             let (ended, rounds, expected) = (&ended, &rounds, &expected);
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     // Forces new FUSE requests.
                     std::fs::write("/proc/sys/vm/drop_caches", "3").unwrap();
-                    assert_eq!(differences(&describe(&at), expected, BUILT), Vec::<String>::new());
+                    assert_eq!(differences(&describe(&at), expected, DIR_BUILD_DIFFS), Vec::<String>::new());
                     rounds.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -89,28 +89,28 @@ fn readers_do_not_notice_that_nydusd_is_killed() {
         ended.store(true, Ordering::Relaxed);
     });
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
 fn a_read_that_waits_is_answered_by_the_successor() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut first = held(&place, &[]);
-    let holder = HolderClient::of(&place.path("api.sock"));
-    let config = place.config(origin.backend()).to_string();
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let config = sandbox.config(registry.backend()).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(first.client().mount("/1", &request)).unwrap();
-    origin.set(Mood::Hold);
+    registry.set(Behavior::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "hard/big1"];
-    let waiting: Vec<_> = files.iter().map(|path| reader(&place.mnt().join("1").join(path))).collect();
+    let waiting: Vec<_> = files.iter().map(|path| reader(&sandbox.mnt().join("1").join(path))).collect();
     wait_for("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len());
     kill_and_wait(&holder);
     kill_and_wait(&holder);
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     for (mut reader, path) in waiting.into_iter().zip(files) {
         assert!(reader.wait().unwrap().success(), "{path}");
     }
@@ -118,41 +118,41 @@ fn a_read_that_waits_is_answered_by_the_successor() {
     block_on(first.client().mount("/2", &request)).unwrap();
     block_on(first.client().umount("/1")).unwrap();
     kill_and_wait(&holder);
-    assert!(place.mnt().join("2/sizes/m1").exists() && !place.mnt().join("1").exists());
+    assert!(sandbox.mnt().join("2/sizes/m1").exists() && !sandbox.mnt().join("1").exists());
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
 fn a_nydusd_that_is_killed_while_an_unmount_waits_for_a_lookup_is_succeeded() {
-    if !can_mount() || !has(&["strace"]) {
+    if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
-    let place = Place::new();
-    let mut command = place.slow_replies();
+    let sandbox = Sandbox::new();
+    let mut command = sandbox.slow_replies();
     command.env(VARIABLE, ON);
-    let mut first = place.spawn_as(command, &[]);
-    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(place.path("api.sock")).is_ok());
-    let holder = HolderClient::of(&place.path("api.sock"));
-    let config = place.localfs(&file("v6-none", "blobs")).to_string();
+    let mut first = sandbox.spawn_as(command, &[]);
+    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     for name in ["/1", "/2"] {
         block_on(first.client().mount(name, &request)).unwrap();
     }
-    assert!(place.mnt().join("2").is_dir());
-    let mut lookup = Command::new("test").arg("-d").arg(place.mnt().join("1")).spawn().unwrap();
+    assert!(sandbox.mnt().join("2").is_dir());
+    let mut lookup = Command::new("test").arg("-d").arg(sandbox.mnt().join("1")).spawn().unwrap();
     wait_for("the reply to the lookup", || {
         block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
             || lookup.try_wait().unwrap().is_some()
     });
-    let (notifications, client) = (place.calls("write"), first.client());
+    let (notifications, client) = (sandbox.calls("write"), first.client());
     let unmounting = std::thread::spawn(move || drop(block_on(client.umount("/2"))));
-    wait_for("the unmount's notification", || place.calls("write") > notifications);
+    wait_for("the unmount's notification", || sandbox.calls("write") > notifications);
     kill_and_wait(&holder);
-    assert!(lookup.wait().unwrap().success() && !place.mnt().join("2").exists());
+    assert!(lookup.wait().unwrap().success() && !sandbox.mnt().join("2").exists());
     unmounting.join().unwrap();
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
@@ -160,12 +160,15 @@ fn a_holder_that_dies_is_replaced() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let bootstrap = file("v6-none", "bootstrap");
-    let config = place.path("config.json");
-    std::fs::write(&config, place.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = held(&place, &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()]);
-    let holder = HolderClient::of(&place.path("api.sock"));
+    let config = sandbox.path("config.json");
+    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
+    let mut first = start_with_holder(
+        &sandbox,
+        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
+    );
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     let process = || {
         let own = first.pid().to_string();
         let all = std::fs::read_dir("/proc").unwrap().flatten();
@@ -181,20 +184,20 @@ fn a_holder_that_dies_is_replaced() {
         wait_for("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok());
     }
     kill_and_wait(&holder);
-    assert_eq!(std::fs::read(place.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
+    assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 /// Upstream's supervisor: it stores the state of one nydusd and passes it to the next.
 struct Supervisor<'a> {
-    place: &'a Place,
+    sandbox: &'a Sandbox,
     state: Vec<u8>,
 }
 
 impl Supervisor<'_> {
     fn socket(&self) -> std::path::PathBuf {
-        self.place.path("supervisor.sock")
+        self.sandbox.path("supervisor.sock")
     }
 
     fn listen(&self) -> UnixListener {
@@ -206,10 +209,10 @@ impl Supervisor<'_> {
     fn start(&self, api: &str, more: &[&str]) -> (Child, Client) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
         command.args(["fuse", "--id", "one", "--supervisor"]).arg(self.socket());
-        command.arg("--mountpoint").arg(self.place.mnt()).arg("--apisock").arg(self.place.path(api));
-        command.arg("--log-file").arg(self.place.path("nydusd.log")).args(more).stdin(Stdio::null());
+        command.arg("--mountpoint").arg(self.sandbox.mnt()).arg("--apisock").arg(self.sandbox.path(api));
+        command.arg("--log-file").arg(self.sandbox.path("nydusd.log")).args(more).stdin(Stdio::null());
         let child = command.spawn().unwrap();
-        let client = Client::new(self.place.path(api));
+        let client = Client::new(self.sandbox.path(api));
         wait_for("an answer", || block_on(client.info()).is_ok());
         (child, client)
     }
@@ -235,19 +238,19 @@ impl Supervisor<'_> {
 
 #[test]
 fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut supervisor = Supervisor { place: &place, state: Vec::new() };
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut supervisor = Supervisor { sandbox: &sandbox, state: Vec::new() };
     let (mut old, mut client) = supervisor.start("api.sock", &[]);
-    let config = place.config(origin.backend()).to_string();
+    let config = sandbox.config(registry.backend()).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(client.mount("/1", &request)).unwrap();
     supervisor.fetch(&client);
-    origin.set(Mood::Hold);
-    let mut waiting = reader(&place.mnt().join("1/sizes/m3_5"));
+    registry.set(Behavior::Stall);
+    let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
     wait_for("a read that waits", || !block_on(client.inflight()).unwrap().is_empty());
 
     // The old daemon is killed, exits after the takeover call, or exits before it.
@@ -256,7 +259,7 @@ fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
             old.kill().unwrap();
             old.wait().unwrap();
             // Upstream's snapshotter stats the mount before it starts a successor.
-            assert!(std::fs::symlink_metadata(place.mnt()).unwrap().is_dir());
+            assert!(std::fs::symlink_metadata(sandbox.mnt()).unwrap().is_dir());
         }
         let (new, next) = supervisor.start(&format!("api{}.sock", number + 1), &["--upgrade"]);
         assert_eq!(block_on(next.info()).unwrap().state, DaemonState::Init);
@@ -276,13 +279,16 @@ fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
         (old, client) = (new, next);
         supervisor.fetch(&client);
     }
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     assert!(waiting.wait().unwrap().success());
-    assert_eq!(differences(&describe(&place.mnt().join("1")), &manifest("manifest-base.jsonl"), BUILT), [""; 0]);
+    assert_eq!(
+        differences(&describe(&sandbox.mnt().join("1")), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS),
+        [""; 0]
+    );
     kill(Pid::from_raw(old.id().cast_signed()), Signal::SIGTERM).unwrap();
     old.wait().unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(place.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
+    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
 }
 
 #[test]
@@ -290,12 +296,15 @@ fn another_program_takes_over_if_it_can_and_else_nothing_changes() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let bootstrap = file("v6-none", "bootstrap");
-    let config = place.path("config.json");
-    std::fs::write(&config, place.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = held(&place, &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()]);
-    let holder = HolderClient::of(&place.path("api.sock"));
+    let config = sandbox.path("config.json");
+    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
+    let mut first = start_with_holder(
+        &sandbox,
+        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
+    );
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     let before = holder.status().unwrap();
     for other in ["/bin/true", "/nonexistent"] {
         let error = holder.replace(Path::new(other)).unwrap_err();
@@ -303,22 +312,22 @@ fn another_program_takes_over_if_it_can_and_else_nothing_changes() {
         assert_eq!(holder.status().unwrap(), before);
     }
     // A program that passes the probe and then fails is rolled back.
-    let liar = place.path("liar");
+    let broken = sandbox.path("liar");
     let layout = nydusd::failover::layout();
     std::fs::write(
-        &liar,
+        &broken,
         format!("#!/bin/sh\n[ \"$1\" != --failover-layout ] || echo {layout}\nexit $((${{#1}} < 10))\n"),
     )
     .unwrap();
-    std::fs::set_permissions(&liar, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    for program in [&liar, Path::new(env!("CARGO_BIN_EXE_nydusd"))] {
+    std::fs::set_permissions(&broken, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    for program in [&broken, Path::new(env!("CARGO_BIN_EXE_nydusd"))] {
         let old = holder.status().unwrap().pid;
         holder.replace(program).unwrap();
         wait_for("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old));
-        assert_eq!(std::fs::read(place.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
+        assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     }
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
@@ -326,24 +335,24 @@ fn an_image_that_the_successor_cannot_open_gives_errors_until_it_is_mounted_agai
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let mut first = held(&place, &[]);
-    let holder = HolderClient::of(&place.path("api.sock"));
-    let config = place.localfs(&file("v6-none", "blobs")).to_string();
-    let (good, copy) = (file("v6-none", "bootstrap"), place.path("bootstrap"));
+    let sandbox = Sandbox::new();
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
+    let (good, copy) = (file("v6-none", "bootstrap"), sandbox.path("bootstrap"));
     std::fs::copy(&good, &copy).unwrap();
     let request = |bootstrap: &Path| MountRequest::rafs(bootstrap.to_str().unwrap(), config.clone());
     block_on(first.client().mount("/1", &request(&copy))).unwrap();
     block_on(first.client().mount("/2", &request(&good))).unwrap();
     std::fs::remove_file(&copy).unwrap();
     kill_and_wait(&holder);
-    let read = |name: &str| std::fs::read(place.mnt().join(name).join("sizes/m1"));
+    let read = |name: &str| std::fs::read(sandbox.mnt().join(name).join("sizes/m1"));
     assert_eq!(read("1").unwrap_err().raw_os_error(), Some(libc::EIO));
     assert_eq!(read("2").unwrap().len(), 1 << 20);
     block_on(first.client().mount("/1", &request(&good))).unwrap();
     assert_eq!(read("1").unwrap().len(), 1 << 20);
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
@@ -351,23 +360,23 @@ fn a_nydusd_that_leaves_reads_unanswered_is_replaced() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut first = held(&place, &[]);
-    let holder = HolderClient::of(&place.path("api.sock"));
-    let mut config = place.config(origin.backend());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let mut config = sandbox.config(registry.backend());
     config["read_deadline"] = 5.into();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config.to_string());
     block_on(first.client().mount("/1", &request)).unwrap();
-    origin.set(Mood::Hold);
-    let mut waiting = reader(&place.mnt().join("1/sizes/m1"));
+    registry.set(Behavior::Stall);
+    let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
     wait_for("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty());
     first.signal(Signal::SIGSTOP);
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     assert!(waiting.wait().unwrap().success());
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
@@ -375,15 +384,18 @@ fn a_nydusd_that_is_stopped_before_anybody_reads_is_replaced() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let bootstrap = file("v6-none", "bootstrap");
-    let config = place.path("config.json");
-    std::fs::write(&config, place.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = held(&place, &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()]);
-    let holder = HolderClient::of(&place.path("api.sock"));
+    let config = sandbox.path("config.json");
+    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
+    let mut first = start_with_holder(
+        &sandbox,
+        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
+    );
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     first.signal(Signal::SIGSTOP);
-    assert_eq!(std::fs::read(place.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
+    assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }

@@ -15,10 +15,10 @@ pub(crate) fn fixtures() -> &'static Path {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     DIR.get_or_init(|| {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/upstream.tar.zst");
-        let place = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let dir = place.join(format!("fixtures-{}", std::fs::metadata(&archive).unwrap().len()));
+        let tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let dir = tmp.join(format!("fixtures-{}", std::fs::metadata(&archive).unwrap().len()));
         if !dir.exists() {
-            let fresh = tempfile::tempdir_in(place).unwrap();
+            let fresh = tempfile::tempdir_in(tmp).unwrap();
             let mut zstd = zstd::Decoder::new(File::open(archive).unwrap()).unwrap();
             zstd.window_log_max(27).unwrap();
             tar::Archive::new(zstd).unpack(fresh.path()).unwrap();
@@ -118,13 +118,13 @@ pub(crate) fn describe(root: &Path) -> BTreeMap<String, Value> {
 /// Returns the differences between a tree and a manifest, except the `known` ones (`key` or `key:/path`).
 pub(crate) fn differences(
     got: &BTreeMap<String, Value>,
-    want: &BTreeMap<String, Value>,
+    expected: &BTreeMap<String, Value>,
     known: &[&str],
 ) -> Vec<String> {
     let mut found = Vec::new();
-    for path in want.keys().chain(got.keys()).collect::<std::collections::BTreeSet<_>>() {
+    for path in expected.keys().chain(got.keys()).collect::<std::collections::BTreeSet<_>>() {
         let text = format!("/{}", String::from_utf8_lossy(&hex::decode(path).unwrap()));
-        let (Some(got), Some(want)) = (got.get(path), want.get(path)) else {
+        let (Some(got), Some(expected)) = (got.get(path), expected.get(path)) else {
             found.push(format!("{text}: only in the {}", if got.contains_key(path) { "mount" } else { "manifest" }));
             continue;
         };
@@ -144,8 +144,8 @@ pub(crate) fn differences(
             "ino_group",
         ] {
             let excused = known.iter().any(|known| *known == key || *known == format!("{key}:{text}"));
-            if got.get(key) != want.get(key) && !excused {
-                found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), want.get(key)));
+            if got.get(key) != expected.get(key) && !excused {
+                found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), expected.get(key)));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 
-use super::daemon::{Place, can_mount};
+use super::daemon::{Sandbox, can_mount};
 use super::failover::mount;
 use super::fixture::file;
 
@@ -13,8 +13,8 @@ use super::fixture::file;
 pub(crate) struct Overlay(pub(crate) PathBuf);
 
 impl Overlay {
-    pub(crate) fn on(place: &Place, lower: &Path, xino: &str) -> Self {
-        let [upper, work, root] = ["upper", "work", "root"].map(|name| place.path(name));
+    pub(crate) fn on(sandbox: &Sandbox, lower: &Path, xino: &str) -> Self {
+        let [upper, work, root] = ["upper", "work", "root"].map(|name| sandbox.path(name));
         [&upper, &work, &root].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
         let [lower, upper, work] = [lower, &upper, &work].map(Path::display);
         let options = format!("index=off,xino={xino},lowerdir={lower},upperdir={upper},workdir={work}");
@@ -38,27 +38,27 @@ fn a_handle_keeps_the_number_of_a_copy_and_never_resolves_into_another_mount() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let start = || {
-        let daemon = place.start(&[]);
-        mount(&daemon, "/1", &place.localfs(&file("v6-none", "blobs")));
-        (Overlay::on(&place, &place.mnt().join("1"), "on"), daemon)
+        let daemon = sandbox.start(&[]);
+        mount(&daemon, "/1", &sandbox.localfs(&file("v6-none", "blobs")));
+        (Overlay::on(&sandbox, &sandbox.mnt().join("1"), "on"), daemon)
     };
     let (overlay, daemon) = start();
     let before = overlay.number("sizes/m1");
     std::fs::set_permissions(overlay.0.join("sizes/m1"), PermissionsExt::from_mode(0o600)).unwrap();
     drop(overlay);
     std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
-    let overlay = Overlay::on(&place, &place.mnt().join("1"), "on");
+    let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "on");
     // The second use revalidates the dentry.
     assert_eq!([overlay.number("sizes/m1"), overlay.number("sizes/m1")], [before; 2]);
     drop(overlay);
 
     // The stored handle now matches a node of the next daemon, which may belong to any image.
     drop(daemon);
-    std::fs::remove_file(place.path("api.sock")).unwrap();
+    std::fs::remove_file(sandbox.path("api.sock")).unwrap();
     let (overlay, _daemon) = start();
-    assert_eq!(overlay.number("sizes/m1"), std::fs::metadata(place.path("upper/sizes/m1")).unwrap().ino());
+    assert_eq!(overlay.number("sizes/m1"), std::fs::metadata(sandbox.path("upper/sizes/m1")).unwrap().ino());
 }
 
 #[test]
@@ -66,17 +66,17 @@ fn small_inode_numbers_fit_32_bits() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let (daemon, mut config) = (place.start(&[]), place.localfs(&file("v6-none", "blobs")));
+    let sandbox = Sandbox::new();
+    let (daemon, mut config) = (sandbox.start(&[]), sandbox.localfs(&file("v6-none", "blobs")));
     config["small_inode_numbers"] = true.into();
     mount(&daemon, "/1", &config);
-    assert!(!nydusd::fuse::identity::fits_xino(std::fs::metadata(place.mnt().join("1")).unwrap().ino()));
-    let overlay = Overlay::on(&place, &place.mnt().join("1"), "off");
+    assert!(!nydusd::fuse::identity::fits_xino(std::fs::metadata(sandbox.mnt().join("1")).unwrap().ino()));
+    let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "off");
     for entry in std::fs::read_dir(overlay.0.join("sizes")).unwrap().map(Result::unwrap) {
         let listed = std::os::unix::fs::DirEntryExt::ino(&entry);
         assert!(listed == entry.metadata().unwrap().ino() && u32::try_from(listed).is_ok(), "{entry:?}: {listed}");
     }
-    assert!(!place.log().contains("small_inode_numbers"), "the key is known: {}", place.log());
+    assert!(!sandbox.log().contains("small_inode_numbers"), "the key is known: {}", sandbox.log());
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn an_attribute_of_an_unknown_namespace_is_unsupported() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &place.localfs(&file("v6-none", "blobs")));
-    let get = |name| xattr::get(place.mnt().join("sizes/m1"), name).map_err(|error| error.raw_os_error());
+    let sandbox = Sandbox::new();
+    let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.localfs(&file("v6-none", "blobs")));
+    let get = |name| xattr::get(sandbox.mnt().join("sizes/m1"), name).map_err(|error| error.raw_os_error());
     assert_eq!([get("system.nfs4_acl"), get("user.absent")], [Err(Some(libc::EOPNOTSUPP)), Ok(None)]);
 }

@@ -8,26 +8,26 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use nydusd::api::MountRequest;
 
-use super::daemon::{Place, SOONER, can_mount, has, wait_for};
+use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs, wait_for};
 use super::fixture::{describe, differences, file, manifest};
-use super::origin::{Mood, Origin};
-use super::readers::{How, reader};
-use super::{BUILT, block_on, over};
+use super::readers::{ReadMethod, reader};
+use super::registry::{Behavior, TestRegistry};
+use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
 
 /// Starts a reader of each kind on its own cold file, and waits until all block.
-fn blocked(place: &Place, origin: &Origin) -> Vec<(How, Child)> {
-    origin.set(Mood::Hold);
+fn blocked(sandbox: &Sandbox, registry: &TestRegistry) -> Vec<(ReadMethod, Child)> {
+    registry.set(Behavior::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "modes/suid", "sizes/random300k", "hard/big1"];
-    let readers: Vec<(How, Child)> =
-        How::ALL.into_iter().zip(files).map(|(how, path)| (how, how.read(&place.mnt().join(path)))).collect();
+    let readers: Vec<(ReadMethod, Child)> =
+        ReadMethod::ALL.into_iter().zip(files).map(|(how, path)| (how, how.read(&sandbox.mnt().join(path)))).collect();
     for (how, reader) in &readers {
         // The kernel stack shows whether a reader waits for a page.
-        let told = |name| std::fs::read_to_string(format!("/proc/{}/{name}", reader.id())).unwrap_or_default();
+        let proc_file = |name| std::fs::read_to_string(format!("/proc/{}/{name}", reader.id())).unwrap_or_default();
         wait_for(&format!("{how:?} to wait"), || {
-            let stack = told("stack");
+            let stack = proc_file("stack");
             let waits = stack.contains("folio") || stack.contains("fuse");
             // The mmap reader may also block earlier, in `open`.
-            waits && (*how != How::Map || told("maps").contains(place.mnt().to_str().unwrap()))
+            waits && (*how != ReadMethod::Map || proc_file("maps").contains(sandbox.mnt().to_str().unwrap()))
         });
     }
     readers
@@ -35,51 +35,51 @@ fn blocked(place: &Place, origin: &Origin) -> Vec<(How, Child)> {
 
 #[test]
 fn a_killed_reader_dies_while_its_source_is_silent_however_it_waits() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let _daemon = over(&place, &origin);
-    for (how, mut reader) in blocked(&place, &origin) {
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let _daemon = start_with_registry(&sandbox, &registry);
+    for (how, mut reader) in blocked(&sandbox, &registry) {
         let began = Instant::now();
         reader.kill().unwrap();
         let status = reader.wait().unwrap();
-        assert!(began.elapsed() < SOONER, "{how:?}: {:?}", began.elapsed());
+        assert!(began.elapsed() < HALF_DEADLINE, "{how:?}: {:?}", began.elapsed());
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{how:?} did not wait");
     }
     // The killed readers leave no chunks claimed.
-    origin.set(Mood::Serve);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+    registry.set(Behavior::Serve);
+    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
     assert_eq!(found, Vec::<String>::new());
 }
 
 #[test]
 fn readers_of_a_killed_daemon_get_an_error_at_once_and_the_mount_can_go() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut daemon = over(&place, &origin);
-    let readers = blocked(&place, &origin);
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut daemon = start_with_registry(&sandbox, &registry);
+    let readers = blocked(&sandbox, &registry);
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
     let began = Instant::now();
     for (how, mut reader) in readers {
         let status = reader.wait().unwrap();
-        assert!(began.elapsed() < SOONER, "{how:?}: {:?}", began.elapsed());
+        assert!(began.elapsed() < HALF_DEADLINE, "{how:?}: {:?}", began.elapsed());
         match how {
-            How::Map => assert_eq!(status.signal(), Some(libc::SIGBUS), "{status}"),
+            ReadMethod::Map => assert_eq!(status.signal(), Some(libc::SIGBUS), "{status}"),
             _ => assert!(!status.success(), "{how:?} had nothing to read from"),
         }
     }
-    for how in How::ALL {
+    for how in ReadMethod::ALL {
         let began = Instant::now();
-        assert!(!how.read(&place.mnt().join("sizes/m1")).wait().unwrap().success(), "{how:?}");
-        assert!(began.elapsed() < SOONER, "{how:?}: {:?}", began.elapsed());
+        assert!(!how.read(&sandbox.mnt().join("sizes/m1")).wait().unwrap().success(), "{how:?}");
+        assert!(began.elapsed() < HALF_DEADLINE, "{how:?}: {:?}", began.elapsed());
     }
-    umount2(&place.mnt(), MntFlags::empty()).unwrap();
+    umount2(&sandbox.mnt(), MntFlags::empty()).unwrap();
 }
 
 #[test]
@@ -87,25 +87,25 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut config = place.config(origin.backend());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.config(registry.backend());
     config["fs_prefetch"] = serde_json::json!({"enable": true});
-    std::fs::write(place.path("config.json"), config.to_string()).unwrap();
-    let (bootstrap, config) = (file("v6-none", "bootstrap"), place.path("config.json"));
+    std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
+    let (bootstrap, config) = (file("v6-none", "bootstrap"), sandbox.path("config.json"));
     let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
     // The kills range from before the mount to after prefetch; every third daemon is already shutting down.
     for round in 0..18u64 {
-        let mut daemon = place.spawn(&arguments);
+        let mut daemon = sandbox.spawn(&arguments);
         let mut readers = Vec::new();
         let dies_after = Duration::from_millis(7 + 23 * round);
         let began = Instant::now();
         let mut mounted = false;
         while began.elapsed() < dies_after {
-            if !mounted && place.path("api.sock").exists() && place.mnt().join("sizes").exists() {
+            if !mounted && sandbox.path("api.sock").exists() && sandbox.mnt().join("sizes").exists() {
                 mounted = true;
                 let files = ["sizes/m3_5", "sparse/mixed", "sizes/m1", "hard/big1"];
-                readers = files.iter().map(|path| reader(&place.mnt().join(path))).collect();
+                readers = files.iter().map(|path| reader(&sandbox.mnt().join(path))).collect();
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -119,26 +119,26 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
         for mut reader in readers {
             reader.wait().unwrap();
         }
-        assert!(began.elapsed() < SOONER, "round {round}: {:?}", began.elapsed());
+        assert!(began.elapsed() < HALF_DEADLINE, "round {round}: {:?}", began.elapsed());
         // The next daemon detaches the stale mount.
     }
-    let mut daemon = place.start(&arguments);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+    let mut daemon = sandbox.start(&arguments);
+    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
     assert_eq!(found, Vec::<String>::new());
     daemon.signal(Signal::SIGTERM);
     assert_eq!(daemon.wait().code(), Some(0));
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(place.mnt().to_str().unwrap()), "a dead mount is left:\n{mounts}");
+    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "a dead mount is left:\n{mounts}");
 }
 
 #[test]
 fn a_daemon_that_is_killed_while_it_looks_at_its_own_mount_exits() {
-    if !can_mount() || !has(&["strace"]) {
+    if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
-    let place = Place::new();
-    let mut daemon = place.spawn_as(place.slow_replies(), &[]);
-    wait_for("the replies to INIT and GETATTR", || place.calls("writev") >= 2);
+    let sandbox = Sandbox::new();
+    let mut daemon = sandbox.spawn_as(sandbox.slow_replies(), &[]);
+    wait_for("the replies to INIT and GETATTR", || sandbox.calls("writev") >= 2);
     daemon.signal(Signal::SIGKILL);
     assert_eq!(daemon.wait().signal(), Some(libc::SIGKILL));
 }
@@ -148,24 +148,24 @@ fn an_image_is_unmounted_with_reads_under_way() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Hold);
-    let place = Place::new();
-    let daemon = place.start(&[]);
-    let config = place.config(origin.backend()).to_string();
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+    let sandbox = Sandbox::new();
+    let daemon = sandbox.start(&[]);
+    let config = sandbox.config(registry.backend()).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     let began = Instant::now();
     block_on(daemon.client().mount("/1", &request)).unwrap();
-    assert!(began.elapsed() < SOONER, "mount: {:?}", began.elapsed());
-    let mut waiting = reader(&place.mnt().join("1/sizes/m3_5"));
-    wait_for("a request that is held", || origin.held() > 0);
+    assert!(began.elapsed() < HALF_DEADLINE, "mount: {:?}", began.elapsed());
+    let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
+    wait_for("a stalled request", || registry.stalled() > 0);
     let began = Instant::now();
     block_on(daemon.client().umount("/1")).unwrap();
-    assert!(began.elapsed() < SOONER, "unmount: {:?}", began.elapsed());
-    assert!(!place.mnt().join("1").exists());
+    assert!(began.elapsed() < HALF_DEADLINE, "unmount: {:?}", began.elapsed());
+    assert!(!sandbox.mnt().join("1").exists());
     // Mount again while the old reader still waits, then kill that reader.
     block_on(daemon.client().mount("/1", &request)).unwrap();
     waiting.kill().unwrap();
     waiting.wait().unwrap();
-    origin.set(Mood::Serve);
-    assert_eq!(std::fs::read(place.mnt().join("1/sizes/m1")).unwrap().len(), 1 << 20);
+    registry.set(Behavior::Serve);
+    assert_eq!(std::fs::read(sandbox.mnt().join("1/sizes/m1")).unwrap().len(), 1 << 20);
 }

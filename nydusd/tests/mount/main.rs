@@ -8,10 +8,10 @@ mod fixture;
 mod identity;
 mod kills;
 mod operations;
-mod origin;
 mod outages;
 mod prefetch;
 mod readers;
+mod registry;
 mod signals;
 mod stalls;
 
@@ -22,31 +22,31 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use daemon::{Place, SOONER, can_mount, wait_for};
+use daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
 use fixture::{describe, differences, file, fixtures, manifest};
 use nix::sys::signal::Signal;
 use nydusd::api::MountRequest;
 use nydusd::api::types::DaemonState;
-use origin::{Mood, Origin};
 use readers::reader;
+use registry::{Behavior, TestRegistry};
 
 /// Known differences between directory builds of `base` and their source; see the fixtures' README.
-const BUILT: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
+const DIR_BUILD_DIFFS: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
 
 /// The same for builds from a tar.
-const FROM_TAR: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mtime:/"];
+const TAR_BUILD_DIFFS: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mtime:/"];
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// Mounts an image from the command line and returns its differences from a manifest.
-fn mount_and_compare(bootstrap: &Path, blobs: &Path, want: &str, known: &[&str]) -> Vec<String> {
-    let place = Place::new();
-    let mut daemon = place.start_with(bootstrap, &place.localfs(blobs));
-    let found = differences(&describe(&place.mnt()), &manifest(want), known);
+fn mount_and_compare(bootstrap: &Path, blobs: &Path, expected: &str, known: &[&str]) -> Vec<String> {
+    let sandbox = Sandbox::new();
+    let mut daemon = sandbox.start_with(bootstrap, &sandbox.localfs(blobs));
+    let found = differences(&describe(&sandbox.mnt()), &manifest(expected), known);
     daemon.signal(Signal::SIGTERM);
-    assert_eq!(daemon.wait().code(), Some(0), "{}", place.log());
+    assert_eq!(daemon.wait().code(), Some(0), "{}", sandbox.log());
     found
 }
 
@@ -66,12 +66,20 @@ fn images_of_the_established_builder_show_every_attribute_and_byte() {
         "v5-prefetch",
         "v5-aligned",
     ] {
-        let found =
-            mount_and_compare(&file(variant, "bootstrap"), &file(variant, "blobs"), "manifest-base.jsonl", BUILT);
+        let found = mount_and_compare(
+            &file(variant, "bootstrap"),
+            &file(variant, "blobs"),
+            "manifest-base.jsonl",
+            DIR_BUILD_DIFFS,
+        );
         assert_eq!(found, Vec::<String>::new(), "{variant}");
     }
-    let found =
-        mount_and_compare(&file("v6-tar", "bootstrap"), &file("v6-tar", "blobs"), "manifest-base-tar.jsonl", FROM_TAR);
+    let found = mount_and_compare(
+        &file("v6-tar", "bootstrap"),
+        &file("v6-tar", "blobs"),
+        "manifest-base-tar.jsonl",
+        TAR_BUILD_DIFFS,
+    );
     assert_eq!(found, Vec::<String>::new(), "v6-tar");
 }
 
@@ -81,16 +89,16 @@ fn images_without_a_cache_are_read_in_full_and_leave_nothing() {
         return;
     }
     for (variant, kind) in [("v5-lz4_block", ""), ("v6-zstd", "dummycache")] {
-        let place = Place::new();
-        let mut config = place.localfs(&file(variant, "blobs"));
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.localfs(&file(variant, "blobs"));
         config["device"]["cache"]["type"] = kind.into();
         config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4, "prefetch_all": true});
-        let mut daemon = place.start_with(&file(variant, "bootstrap"), &config);
-        let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+        let mut daemon = sandbox.start_with(&file(variant, "bootstrap"), &config);
+        let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
         assert_eq!(found, Vec::<String>::new(), "{variant}");
         daemon.signal(Signal::SIGTERM);
-        assert_eq!(daemon.wait().code(), Some(0), "{}", place.log());
-        assert_eq!(std::fs::read_dir(place.path("cache")).unwrap().count(), 0, "{variant}");
+        assert_eq!(daemon.wait().code(), Some(0), "{}", sandbox.log());
+        assert_eq!(std::fs::read_dir(sandbox.path("cache")).unwrap().count(), 0, "{variant}");
     }
 }
 
@@ -132,8 +140,8 @@ fn images_of_every_kind_are_mounted() {
         ("v5-prefetch-blob", "out/v5-prefetch-blob/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
         ("v6-empty", "out/v6-empty/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
         ("v6-meta-only", "out/v6-meta-only/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
-        ("v6-batch", "manifest-base.jsonl", BUILT),
-        ("v6-zran", "manifest-base-tar.jsonl", FROM_TAR),
+        ("v6-batch", "manifest-base.jsonl", DIR_BUILD_DIFFS),
+        ("v6-zran", "manifest-base-tar.jsonl", TAR_BUILD_DIFFS),
     ];
     for variant in variants.iter().map(|(variant, ..)| *variant).chain(["v6-zstd", "v6-lz4_block", "v6-none"]) {
         for blob in std::fs::read_dir(file(variant, "blobs")).into_iter().flatten() {
@@ -141,8 +149,8 @@ fn images_of_every_kind_are_mounted() {
             std::fs::copy(blob.path(), blobs.path().join(blob.file_name())).unwrap();
         }
     }
-    for (variant, want, known) in variants {
-        let found = mount_and_compare(&file(variant, "bootstrap"), blobs.path(), want, known);
+    for (variant, expected, known) in variants {
+        let found = mount_and_compare(&file(variant, "bootstrap"), blobs.path(), expected, known);
         assert_eq!(found, Vec::<String>::new(), "{variant}");
     }
 }
@@ -152,15 +160,15 @@ fn the_mount_line_is_the_known_one() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let _daemon = place.start_with(&file("v6-zstd", "bootstrap"), &place.localfs(&file("v6-zstd", "blobs")));
+    let sandbox = Sandbox::new();
+    let _daemon = sandbox.start_with(&file("v6-zstd", "bootstrap"), &sandbox.localfs(&file("v6-zstd", "blobs")));
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     let line = format!(
         "rafs {} fuse ro,nosuid,nodev,noatime,user_id=0,group_id=0,default_permissions,allow_other,max_read=1052672 0 0",
-        place.mnt().display()
+        sandbox.mnt().display()
     );
     assert!(mounts.lines().any(|other| other == line), "{line}\n{mounts}");
-    let error = File::create(place.mnt().join("new")).unwrap_err();
+    let error = File::create(sandbox.mnt().join("new")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EROFS as i32));
 }
 
@@ -169,20 +177,20 @@ fn one_daemon_serves_many_images_and_gives_them_back() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let daemon = place.start(&[]);
+    let sandbox = Sandbox::new();
+    let daemon = sandbox.start(&[]);
     let client = daemon.client();
     let info = block_on(client.info()).unwrap();
     assert_eq!((info.state, info.backend_collection.map(|mounts| mounts.len())), (DaemonState::Running, Some(0)));
-    let config = place.localfs(&file("v6-zstd", "blobs")).to_string();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs")).to_string();
     let request = MountRequest::rafs(file("v6-zstd", "bootstrap").to_str().unwrap(), config);
     for mountpoint in ["/1", "/deep/er/2"] {
         block_on(client.mount(mountpoint, &request)).unwrap();
         assert!(block_on(client.mount(mountpoint, &request)).unwrap_err().already_mounted());
     }
-    let one = describe(&place.mnt().join("1"));
-    assert_eq!(differences(&one, &manifest("manifest-base.jsonl"), BUILT), Vec::<String>::new());
-    assert_eq!(one, describe(&place.mnt().join("deep/er/2")));
+    let one = describe(&sandbox.mnt().join("1"));
+    assert_eq!(differences(&one, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
+    assert_eq!(one, describe(&sandbox.mnt().join("deep/er/2")));
     let info = block_on(client.info()).unwrap();
     assert_eq!(info.backend_collection.unwrap().into_keys().collect::<Vec<_>>(), ["/1", "/deep/er/2"]);
     assert!(block_on(client.fs_metrics(None)).is_err(), "two are mounted");
@@ -190,16 +198,16 @@ fn one_daemon_serves_many_images_and_gives_them_back() {
     assert!(block_on(client.cache_metrics(Some("/1"))).unwrap().whole_hits > 0);
 
     // An open file of an unmounted image may fail, but never shows another image's bytes.
-    let open = File::open(place.mnt().join("1/hl-in-root")).unwrap();
+    let open = File::open(sandbox.mnt().join("1/hl-in-root")).unwrap();
     block_on(client.umount("/1")).unwrap();
     assert!(block_on(client.umount("/1")).unwrap_err().not_mounted());
-    assert!(std::fs::metadata(place.mnt().join("1/hl-in-root")).is_err());
+    assert!(std::fs::metadata(sandbox.mnt().join("1/hl-in-root")).is_err());
     drop(open);
-    assert!(std::fs::read_dir(place.mnt()).unwrap().all(|entry| entry.unwrap().file_name() == "deep"));
+    assert!(std::fs::read_dir(sandbox.mnt()).unwrap().all(|entry| entry.unwrap().file_name() == "deep"));
     block_on(client.mount("/1", &request)).unwrap();
-    assert_eq!(one, describe(&place.mnt().join("1")));
+    assert_eq!(one, describe(&sandbox.mnt().join("1")));
     block_on(client.umount("/deep/er/2")).unwrap();
-    assert!(!place.mnt().join("deep").exists(), "directories made for a mount go with it");
+    assert!(!sandbox.mnt().join("deep").exists(), "directories made for a mount go with it");
 }
 
 #[test]
@@ -207,35 +215,35 @@ fn what_is_wrong_with_an_image_is_said_at_the_start() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let config = place.localfs(&file("v6-zstd", "blobs"));
-    std::fs::write(place.path("config.json"), config.to_string()).unwrap();
-    std::fs::write(place.path("empty"), b"").unwrap();
-    std::fs::write(place.path("noise"), [0x5a; 9000]).unwrap();
+    let sandbox = Sandbox::new();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs"));
+    std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
+    std::fs::write(sandbox.path("empty"), b"").unwrap();
+    std::fs::write(sandbox.path("noise"), [0x5a; 9000]).unwrap();
     let whole = std::fs::read(file("v6-zstd", "bootstrap")).unwrap();
-    std::fs::write(place.path("cut"), &whole[..whole.len() / 3]).unwrap();
+    std::fs::write(sandbox.path("cut"), &whole[..whole.len() / 3]).unwrap();
     for name in ["missing", "empty", "noise"] {
-        let bootstrap = place.path(name);
-        let config = place.path("config.json");
+        let bootstrap = sandbox.path(name);
+        let config = sandbox.path("config.json");
         let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
-        let mut daemon = place.spawn(&arguments);
+        let mut daemon = sandbox.spawn(&arguments);
         assert_eq!(daemon.wait().code(), Some(1), "{name}");
         let error = daemon.stderr();
         assert!(error.contains(name) && error.starts_with("Error: "), "{error}");
-        assert!(!place.path("api.sock").exists());
+        assert!(!sandbox.path("api.sock").exists());
     }
     // A truncated bootstrap is rejected or causes errors, and never crashes the daemon.
-    let daemon = place.start(&[]);
-    let request = MountRequest::rafs(place.path("cut").to_str().unwrap(), config.to_string());
+    let daemon = sandbox.start(&[]);
+    let request = MountRequest::rafs(sandbox.path("cut").to_str().unwrap(), config.to_string());
     if block_on(daemon.client().mount("/cut", &request)).is_ok() {
-        let _ = Command::new("find").arg(place.mnt()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let _ = Command::new("find").arg(sandbox.mnt()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 }
 
-/// Starts a daemon whose blobs come from `origin`.
-fn over<'a>(place: &'a Place, origin: &Origin) -> daemon::Daemon<'a> {
-    place.start_with(&file("v6-none", "bootstrap"), &place.config(origin.backend()))
+/// Starts a daemon whose blobs come from `registry`.
+fn start_with_registry<'a>(sandbox: &'a Sandbox, registry: &TestRegistry) -> daemon::Daemon<'a> {
+    sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.config(registry.backend()))
 }
 
 /// Returns the regular files above 4 KiB, largest first.
@@ -260,18 +268,18 @@ fn readers_in_parallel_get_the_same_bytes_and_ask_once() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let _daemon = over(&place, &origin);
-    let wanted = manifest("manifest-base.jsonl");
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let _daemon = start_with_registry(&sandbox, &registry);
+    let expected = manifest("manifest-base.jsonl");
     let trees: Vec<_> = std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..8).map(|_| scope.spawn(|| describe(&place.mnt()))).collect();
+        let readers: Vec<_> = (0..8).map(|_| scope.spawn(|| describe(&sandbox.mnt()))).collect();
         readers.into_iter().map(|reader| reader.join().unwrap()).collect()
     });
     for tree in &trees {
-        assert_eq!(differences(tree, &wanted, BUILT), Vec::<String>::new());
+        assert_eq!(differences(tree, &expected, DIR_BUILD_DIFFS), Vec::<String>::new());
     }
-    let requests = origin.requests();
+    let requests = registry.requests();
     assert!(requests < 100, "{requests} requests for a blob of 10 MB");
 }
 
@@ -280,24 +288,24 @@ fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let daemon = over(&place, &origin);
-    let files = large_files(&place.mnt());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let daemon = start_with_registry(&sandbox, &registry);
+    let files = large_files(&sandbox.mnt());
     let (cold, warm) = (&files[0], &files[files.len() - 1]);
-    let wanted = std::fs::read(warm).unwrap();
-    origin.set(Mood::Hold);
+    let expected = std::fs::read(warm).unwrap();
+    registry.set(Behavior::Stall);
     // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
-    wait_for("a request that is held", || origin.held() > 0);
+    wait_for("a stalled request", || registry.stalled() > 0);
     wait_for("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty());
     // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
     nix::fcntl::posix_fadvise(&direct, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
-    let mut got = vec![0; wanted.len()];
+    let mut got = vec![0; expected.len()];
     direct.read_exact_at(&mut got, 0).unwrap();
-    assert!(got == wanted);
-    assert!(std::fs::read_dir(place.mnt()).unwrap().count() > 10);
+    assert!(got == expected);
+    assert!(std::fs::read_dir(sandbox.mnt()).unwrap().count() > 10);
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 
     // A killed reader does not wait for the backend.
@@ -305,9 +313,9 @@ fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
     victim.kill().unwrap();
     wait_for("the end of a killed reader", || victim.try_wait().unwrap().is_some());
     // The other readers were blocked all along.
-    assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", place.log());
+    assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", sandbox.log());
 
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     for mut reader in blocked {
         assert!(reader.wait().unwrap().success());
     }
@@ -319,11 +327,11 @@ fn the_end_comes_with_reads_under_way() {
         return;
     }
     for how in ["SIGTERM", "exit", "SIGINT"] {
-        let origin = Origin::serve(file("v6-none", "blobs"), Mood::Hold);
-        let place = Place::new();
-        let mut daemon = over(&place, &origin);
-        let mut blocked = reader(&large_files(&place.mnt())[0]);
-        wait_for("a request that is held", || origin.held() > 0);
+        let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+        let sandbox = Sandbox::new();
+        let mut daemon = start_with_registry(&sandbox, &registry);
+        let mut blocked = reader(&large_files(&sandbox.mnt())[0]);
+        wait_for("a stalled request", || registry.stalled() > 0);
         let began = Instant::now();
         match how {
             "exit" => block_on(daemon.client().exit()).unwrap(),
@@ -331,10 +339,10 @@ fn the_end_comes_with_reads_under_way() {
             _ => daemon.signal(Signal::SIGTERM),
         }
         assert_eq!(daemon.wait().code(), Some(0), "{how}");
-        assert!(began.elapsed() < SOONER, "{how}: {:?}", began.elapsed());
+        assert!(began.elapsed() < HALF_DEADLINE, "{how}: {:?}", began.elapsed());
         assert!(!blocked.wait().unwrap().success(), "{how}: its reader got an error");
-        assert!(!place.path("api.sock").exists(), "{how}");
-        let mounted = std::fs::read_to_string("/proc/mounts").unwrap().contains(place.mnt().to_str().unwrap());
+        assert!(!sandbox.path("api.sock").exists(), "{how}");
+        let mounted = std::fs::read_to_string("/proc/mounts").unwrap().contains(sandbox.mnt().to_str().unwrap());
         assert_eq!(mounted, how == "exit", "{how}: only `exit` leaves the mount for a successor");
     }
 }
@@ -344,11 +352,11 @@ fn an_unmount_by_somebody_else_ends_the_daemon() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let mut daemon = place.start(&[]);
-    nix::mount::umount(&place.mnt()).unwrap();
+    let sandbox = Sandbox::new();
+    let mut daemon = sandbox.start(&[]);
+    nix::mount::umount(&sandbox.mnt()).unwrap();
     assert_eq!(daemon.wait().code(), Some(0));
-    assert!(!place.path("api.sock").exists());
+    assert!(!sandbox.path("api.sock").exists());
 }
 
 #[test]
@@ -360,25 +368,24 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
     let source = std::fs::read_dir(file("v6-none", "blobs")).unwrap().next().unwrap().unwrap();
     let blob = blobs.path().join(source.file_name());
     let good = std::fs::read(source.path()).unwrap();
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     // Find the largest file in the uncompressed blob.
     let mut bad = good.clone();
-    let daemon_place = Place::new();
+    let probe = Sandbox::new();
     let (path, at) = {
-        let _daemon =
-            daemon_place.start_with(&file("v6-none", "bootstrap"), &daemon_place.localfs(&file("v6-none", "blobs")));
-        let path = large_files(&daemon_place.mnt())[0].clone();
+        let _daemon = probe.start_with(&file("v6-none", "bootstrap"), &probe.localfs(&file("v6-none", "blobs")));
+        let path = large_files(&probe.mnt())[0].clone();
         let head = &std::fs::read(&path).unwrap()[..64];
         let at = good.windows(64).position(|window| window == head).unwrap();
-        (path.strip_prefix(daemon_place.mnt()).unwrap().to_owned(), at)
+        (path.strip_prefix(probe.mnt()).unwrap().to_owned(), at)
     };
     bad[at + 7] ^= 1;
     std::fs::write(&blob, &bad).unwrap();
-    let daemon = place.start_with(&file("v6-none", "bootstrap"), &place.localfs(blobs.path()));
-    let victim = place.mnt().join(&path);
+    let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.localfs(blobs.path()));
+    let victim = sandbox.mnt().join(&path);
     let error = std::fs::read(&victim).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
-    let log = place.log();
+    let log = sandbox.log();
     let line = log
         .lines()
         .find(|line| line.contains("ERROR") && line.contains("the blob is corrupt"))
@@ -387,13 +394,13 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
     assert!(!block_on(daemon.client().events()).unwrap().errors.is_empty());
     // Other files stay readable.
     let mut others = 0;
-    for other in large_files(&place.mnt()).iter().filter(|other| **other != victim) {
+    for other in large_files(&sandbox.mnt()).iter().filter(|other| **other != victim) {
         others += usize::from(std::fs::read(other).is_ok());
     }
     assert!(others > 3, "{others} other files were readable");
     std::fs::write(&blob, &good).unwrap();
-    let mended = describe(&place.mnt());
-    assert_eq!(differences(&mended, &manifest("manifest-base.jsonl"), BUILT), Vec::<String>::new());
+    let repaired = describe(&sandbox.mnt());
+    assert_eq!(differences(&repaired, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
 }
 
 #[test]
@@ -401,14 +408,14 @@ fn a_source_that_lies_is_met_with_errors_and_believed_again_when_it_does_not() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Flip);
-    let place = Place::new();
-    let _daemon = over(&place, &origin);
-    let path = &large_files(&place.mnt())[0];
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Corrupt);
+    let sandbox = Sandbox::new();
+    let _daemon = start_with_registry(&sandbox, &registry);
+    let path = &large_files(&sandbox.mnt())[0];
     let error = std::fs::read(path).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
-    origin.set(Mood::Serve);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+    registry.set(Behavior::Serve);
+    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
     assert_eq!(found, Vec::<String>::new());
 }
 
@@ -417,26 +424,26 @@ fn a_killed_daemon_is_succeeded_by_one_with_the_same_arguments() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let config = place.localfs(&file("v6-zstd", "blobs"));
-    let mut daemon = place.start_with(&file("v6-zstd", "bootstrap"), &config);
-    let before = describe(&place.mnt());
+    let sandbox = Sandbox::new();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs"));
+    let mut daemon = sandbox.start_with(&file("v6-zstd", "bootstrap"), &config);
+    let before = describe(&sandbox.mnt());
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
-    assert!(nix::sys::statvfs::statvfs(&place.mnt()).is_err(), "nobody serves the old mount");
-    assert!(place.path("api.sock").exists(), "a killed daemon leaves its socket");
-    let mut daemon = place.spawn(&[
+    assert!(nix::sys::statvfs::statvfs(&sandbox.mnt()).is_err(), "the old mount has no server");
+    assert!(sandbox.path("api.sock").exists(), "a killed daemon leaves its socket");
+    let mut daemon = sandbox.spawn(&[
         "--bootstrap",
         file("v6-zstd", "bootstrap").to_str().unwrap(),
         "--config",
-        place.path("config.json").to_str().unwrap(),
+        sandbox.path("config.json").to_str().unwrap(),
     ]);
-    wait_for("the new daemon", || std::os::unix::net::UnixStream::connect(place.path("api.sock")).is_ok());
-    assert_eq!(describe(&place.mnt()), before);
+    wait_for("the new daemon", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
+    assert_eq!(describe(&sandbox.mnt()), before);
     daemon.signal(Signal::SIGTERM);
     daemon.wait();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(place.mnt().to_str().unwrap()), "nothing is left mounted");
+    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "nothing is left mounted");
 }
 
 #[test]
@@ -444,17 +451,17 @@ fn prefetch_fetches_everything_without_a_reader() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut config = place.config(origin.backend());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.config(registry.backend());
     config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4});
-    let daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
+    let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     wait_for("the prefetch to end", || {
         let cache = block_on(daemon.client().cache_metrics(None)).unwrap();
         cache.prefetch_end_time_secs > 0 && cache.prefetch_data_amount > 0
     });
-    origin.set(Mood::Hold);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+    registry.set(Behavior::Stall);
+    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
     assert_eq!(found, Vec::<String>::new());
 }
 
@@ -484,9 +491,11 @@ fn a_start_without_verification_is_warned_of() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let mut config = place.localfs(&file("v6-none", "blobs"));
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.localfs(&file("v6-none", "blobs"));
     config["device"]["cache"]["skip_verification"] = true.into();
-    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
-    wait_for("the warning", || place.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified")));
+    let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
+    wait_for("the warning", || {
+        sandbox.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified"))
+    });
 }

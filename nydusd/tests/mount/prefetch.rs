@@ -4,10 +4,10 @@ use nix::sys::signal::Signal;
 use nydusd::api::types::PrefetchMetrics;
 use serde_json::json;
 
-use super::daemon::{Daemon, Place, can_mount, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
 use super::fixture::{describe, differences, file, manifest};
-use super::origin::{Mood, Origin};
-use super::{BUILT, block_on, over};
+use super::registry::{Behavior, TestRegistry};
+use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
 
 fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
     block_on(daemon.client().prefetch_metrics(None)).unwrap()
@@ -18,36 +18,36 @@ fn the_next_start_finds_on_its_way_what_the_last_one_read() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut daemon = over(&place, &origin);
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut daemon = start_with_registry(&sandbox, &registry);
     for name in ["hard/big1", "sizes/m1"] {
-        std::fs::read(place.mnt().join(name)).unwrap();
+        std::fs::read(sandbox.mnt().join(name)).unwrap();
     }
-    let profiles = place.path("cache/profiles");
-    let list = || block_on(daemon.client().learned_files(None)).unwrap();
+    let profiles = sandbox.path("cache/profiles");
+    let list = || block_on(daemon.client().profile(None)).unwrap();
     wait_for("the profile", || list()["files"] != json!([]));
     let (list, first) = (list(), metrics(&daemon));
     let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
     assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
-    let place_of = |path| paths.iter().position(|known| *known == path);
-    assert!(place_of("/hard/big1") < place_of("/sizes/m1"), "{list}");
+    let position = |path| paths.iter().position(|known| *known == path);
+    assert!(position("/hard/big1") < position("/sizes/m1"), "{list}");
     daemon.signal(Signal::SIGTERM);
     daemon.wait();
     drop(daemon);
 
     // Simulates removing and pulling the image again: only the profile remains.
-    for entry in std::fs::read_dir(place.path("cache")).unwrap() {
+    for entry in std::fs::read_dir(sandbox.path("cache")).unwrap() {
         let path = entry.unwrap().path();
         if path != profiles {
             std::fs::remove_file(path).unwrap();
         }
     }
-    let daemon = over(&place, &origin);
+    let daemon = start_with_registry(&sandbox, &registry);
     wait_for("chunks that no reader asked for", || {
         metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
     });
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
     assert_eq!(found, Vec::<String>::new());
 }
 
@@ -62,15 +62,15 @@ fn the_first_start_finds_on_its_way_what_the_image_names() {
         ("startup_prefetch", json!(false), false),
         ("startup_prefetch", json!(null), true),
     ] {
-        let (origin, place) = (Origin::serve(file("v6-prefetch", "blobs"), Mood::Serve), Place::new());
-        let mut config = place.config(origin.backend());
+        let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
+        let mut config = sandbox.config(registry.backend());
         config[key] = value;
-        let daemon = place.start_with(&file("v6-prefetch", "bootstrap"), &config);
+        let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
             wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
         } else {
-            assert!(place.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
-            assert_eq!(origin.requests(), 0, "{key}");
+            assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
+            assert_eq!(registry.requests(), 0, "{key}");
         }
     }
 }
@@ -81,13 +81,14 @@ fn a_table_that_names_the_root_fetches_whole_blobs_only_where_prefetch_is_enable
         return;
     }
     for prefetch in [json!(null), json!({"enable": true, "prefetch_all": false})] {
-        let (origin, place) = (Origin::serve(file("v6-prefetch-root", "blobs"), Mood::Serve), Place::new());
-        let mut config = place.config(origin.backend());
+        let (registry, sandbox) =
+            (TestRegistry::serve(file("v6-prefetch-root", "blobs"), Behavior::Serve), Sandbox::new());
+        let mut config = sandbox.config(registry.backend());
         config["fs_prefetch"] = prefetch.clone();
-        let daemon = place.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
+        let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
         if prefetch.is_null() {
-            wait_for("the warm-up", || !origin.lengths().is_empty());
-            assert_eq!((metrics(&daemon).unused_chunks, origin.lengths()), (0, vec![1]));
+            wait_for("the warm-up", || !registry.lengths().is_empty());
+            assert_eq!((metrics(&daemon).unused_chunks, registry.lengths()), (0, vec![1]));
         } else {
             wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
         }
@@ -104,21 +105,21 @@ fn a_mount_connects_in_the_background_and_a_lying_profile_costs_nothing() {
     of_another_image.extend((0..8192u64).flat_map(u64::to_le_bytes));
     of_another_image.extend(crc32c::crc32c(&of_another_image).to_le_bytes());
     for profile in [of_another_image, vec![0xff; 20 << 20]] {
-        let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+        let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
         let repository =
-            format!("registry {}, repository library/test", origin.backend()["config"]["host"].as_str().unwrap());
+            format!("registry {}, repository library/test", registry.backend()["config"]["host"].as_str().unwrap());
         let name = nydus_rafs::Algorithm::Sha256.digest(repository.as_bytes()).to_string();
-        let path = place.path("cache/profiles").join(&name[..32]);
+        let path = sandbox.path("cache/profiles").join(&name[..32]);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &profile).unwrap();
-        let daemon = over(&place, &origin);
-        wait_for("a request that no reader made", || origin.requests() > 0);
-        origin.set(Mood::Serve);
-        wait_for("its answer", || !origin.lengths().is_empty());
-        assert_eq!(origin.lengths(), [1]);
-        let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+        let daemon = start_with_registry(&sandbox, &registry);
+        wait_for("a request that no reader made", || registry.requests() > 0);
+        registry.set(Behavior::Serve);
+        wait_for("its answer", || !registry.lengths().is_empty());
+        assert_eq!(registry.lengths(), [1]);
+        let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
         assert_eq!(found, Vec::<String>::new());
-        wait_for("a true profile in its place", || path.metadata().unwrap().len() != profile.len() as u64);
+        wait_for("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64);
         drop(daemon);
     }
 }

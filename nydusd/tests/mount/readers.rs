@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum ReadMethod {
     /// `read()`, with the kernel's read-ahead.
     Read,
     /// A page fault.
@@ -17,7 +17,7 @@ pub(crate) enum How {
     Splice,
 }
 
-impl How {
+impl ReadMethod {
     pub(crate) const ALL: [Self; 5] = [Self::Read, Self::Map, Self::Exec, Self::Direct, Self::Splice];
 
     /// Starts a process that reads `path` in this way.
@@ -57,5 +57,5 @@ impl How {
 }
 
 pub(crate) fn reader(path: &Path) -> Child {
-    How::Read.read(path)
+    ReadMethod::Read.read(path)
 }

@@ -8,11 +8,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::failover::HolderClient;
 
-use super::daemon::{Place, SOONER, can_mount, has, wait_for};
-use super::failover::{end, held, kill_and_wait, mount};
+use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs, wait_for};
+use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::origin::{Mood, Origin};
-use super::over;
+use super::registry::{Behavior, TestRegistry};
+use super::start_with_registry;
 
 /// Reads one cold page by a fault, by a fault with read-ahead or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
 const TIMED: &str = "import ctypes, mmap, os, signal, sys\n\
@@ -44,19 +44,19 @@ fn ends_by(mut reader: Child, signal: Signal) {
     let began = std::time::Instant::now();
     kill(Pid::from_raw(reader.id().cast_signed()), signal).unwrap();
     assert_eq!(reader.wait().unwrap().signal(), Some(signal as i32));
-    assert!(began.elapsed() < SOONER / 2, "{signal} waited for the source");
+    assert!(began.elapsed() < HALF_DEADLINE / 2, "{signal} waited for the source");
 }
 
 #[test]
 fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
-    let (mut first, holder) = (held(&place, &[]), HolderClient::of(&place.path("api.sock")));
-    mount(&first, "/1", &place.config(origin.backend()));
-    let start = |way, name: &str| signalled(way, &place.mnt().join("1").join(name));
-    let patient = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    mount(&first, "/1", &sandbox.config(registry.backend()));
+    let start = |way, name: &str| signalled(way, &sandbox.mnt().join("1").join(name));
+    let survivors = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
     ends_by(start("fault", "sizes/m3_5"), Signal::SIGKILL);
     ends_by(start("direct", "sizes/m3_5"), Signal::SIGTERM);
     // With another signal pending, the kernel does not wake a thread that waits for a page.
@@ -64,56 +64,56 @@ fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
     let inherited = start("fault", "sizes/m1plus1");
     kill_and_wait(&holder);
     ends_by(inherited, Signal::SIGKILL);
-    origin.set(Mood::Serve);
-    for mut reader in patient {
+    registry.set(Behavior::Serve);
+    for mut reader in survivors {
         assert_eq!(reader.wait().unwrap().code(), Some(0));
     }
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
 fn a_fetch_outlives_its_reader() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
-    let daemon = over(&place, &origin);
-    let reader = signalled("direct", &place.mnt().join("sizes/m1"));
-    wait_for("a request that is held", || origin.held() > 0);
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let daemon = start_with_registry(&sandbox, &registry);
+    let reader = signalled("direct", &sandbox.mnt().join("sizes/m1"));
+    wait_for("a stalled request", || registry.stalled() > 0);
     ends_by(reader, Signal::SIGKILL);
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     wait_for("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty());
-    origin.set(Mood::Hold);
-    assert_eq!(timed("direct", &place.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
+    registry.set(Behavior::Stall);
+    assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
 }
 
 #[test]
 fn a_reader_outside_the_pid_namespace_can_be_killed_and_finishes_its_faults() {
-    if !can_mount() || !has(&["python3", "unshare"]) {
+    if !can_mount() || !has_programs(&["python3", "unshare"]) {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
     let mut command = Command::new("unshare");
     command.args(["--pid", "--kill-child", env!("CARGO_BIN_EXE_nydusd")]);
-    let _daemon = place.start_as(command, &file("v6-none", "bootstrap"), &place.config(origin.backend()));
-    let mut patient = signalled("fault", &place.mnt().join("sizes/m1"));
-    ends_by(signalled("fault", &place.mnt().join("sizes/m3_5")), Signal::SIGKILL);
-    origin.set(Mood::Serve);
-    assert_eq!(patient.wait().unwrap().code(), Some(0));
+    let _daemon = sandbox.start_as(command, &file("v6-none", "bootstrap"), &sandbox.config(registry.backend()));
+    let mut survivor = signalled("fault", &sandbox.mnt().join("sizes/m1"));
+    ends_by(signalled("fault", &sandbox.mnt().join("sizes/m3_5")), Signal::SIGKILL);
+    registry.set(Behavior::Serve);
+    assert_eq!(survivor.wait().unwrap().code(), Some(0));
 }
 
 #[test]
 fn a_reader_under_a_timer_fails_at_the_deadline() {
-    if !can_mount() || !has(&["python3"]) {
+    if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
-    let mut config = place.config(origin.backend());
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let mut config = sandbox.config(registry.backend());
     config["read_deadline"] = 5.into();
-    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
-    let mut fault = timed("fault", &place.mnt().join("sizes/m1"));
-    assert_eq!(timed("direct", &place.mnt().join("sizes/m3_5")).wait().unwrap().code(), Some(libc::EIO));
+    let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
+    let mut fault = timed("fault", &sandbox.mnt().join("sizes/m1"));
+    assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m3_5")).wait().unwrap().code(), Some(libc::EIO));
     wait_for("the end of the fault", || fault.try_wait().unwrap().is_some());
     assert_eq!(fault.wait().unwrap().signal(), Some(libc::SIGBUS));
 }

@@ -9,11 +9,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Place, can_mount, has, wait_for};
-use super::failover::{end, held, kill_and_wait, mount};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::{describe, differences, file, manifest};
-use super::origin::{Mood, Origin};
-use super::{BUILT, block_on};
+use super::registry::{Behavior, TestRegistry};
+use super::{DIR_BUILD_DIFFS, block_on};
 
 const FILES: [&str; 3] = ["sizes/m3_5", "sizes/m1", "sizes/m1plus1"];
 
@@ -34,8 +34,8 @@ fn wait_for_reads(daemon: &Daemon<'_>, count: usize) {
     wait_for(&format!("{count} reads"), || block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count));
 }
 
-fn assert_whole(image: &Path) {
-    assert_eq!(differences(&describe(image), &manifest("manifest-base.jsonl"), BUILT), [""; 0]);
+fn assert_tree(image: &Path) {
+    assert_eq!(differences(&describe(image), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), [""; 0]);
 }
 
 #[test]
@@ -43,69 +43,69 @@ fn thousands_of_waiting_reads_stall_no_other_and_outlive_nydusd() {
     if !can_mount() {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Serve), Place::new());
-    let (mut first, holder) = (held(&place, &[]), HolderClient::of(&place.path("api.sock")));
-    let mut config = place.config(origin.backend());
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let mut config = sandbox.config(registry.backend());
     config["amplify_io"] = 0.into();
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
-    let mut other = place.localfs(&file("v6-none", "blobs"));
-    other["device"]["cache"]["config"]["work_dir"] = serde_json::json!(place.path("other"));
+    let mut other = sandbox.localfs(&file("v6-none", "blobs"));
+    other["device"]["cache"]["config"]["work_dir"] = serde_json::json!(sandbox.path("other"));
     mount(&first, "/other", &other);
-    let cached = std::fs::read(place.mnt().join("1/hl-in-root")).unwrap();
-    origin.set(Mood::Hold);
-    let waiting = preload(&place.mnt().join("1")) + preload(&place.mnt().join("2"));
+    let cached = std::fs::read(sandbox.mnt().join("1/hl-in-root")).unwrap();
+    registry.set(Behavior::Stall);
+    let waiting = preload(&sandbox.mnt().join("1")) + preload(&sandbox.mnt().join("2"));
     assert!(waiting > 2048);
     for _ in 0..2 {
         wait_for_reads(&first, waiting);
-        super::disk::drop_pages(&place.mnt().join("2/hl-in-root"));
-        assert_eq!(std::fs::read(place.mnt().join("2/hl-in-root")).unwrap(), cached);
-        assert_whole(&place.mnt().join("other"));
+        super::disk::drop_pages(&sandbox.mnt().join("2/hl-in-root"));
+        assert_eq!(std::fs::read(sandbox.mnt().join("2/hl-in-root")).unwrap(), cached);
+        assert_tree(&sandbox.mnt().join("other"));
         // All reads are still waiting.
         wait_for_reads(&first, waiting);
         kill_and_wait(&holder);
     }
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     wait_for_reads(&first, 0);
-    ["1", "2"].iter().for_each(|name| assert_whole(&place.mnt().join(name)));
+    ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 }
 
 #[test]
 #[ignore = "needs SHOAL_RELEASED, a nydusd of layout 1: make test-all builds it"]
 fn an_upgrade_from_layout_1_and_its_rollback_lose_no_request() {
     let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
-    if !can_mount() || !has(&[&released]) {
+    if !can_mount() || !has_programs(&[&released]) {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
     let mut command = Command::new(&released);
     command.env(VARIABLE, ON);
-    let (mut first, holder) = (place.spawn_as(command, &[]), HolderClient::of(&place.path("api.sock")));
+    let (mut first, holder) = (sandbox.spawn_as(command, &[]), HolderClient::of(&sandbox.path("api.sock")));
     wait_for("the API", || block_on(first.client().info()).is_ok());
-    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &place.config(origin.backend())));
-    let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(place.mnt().join("1/sizes/m1")).unwrap());
+    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &sandbox.config(registry.backend())));
+    let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
     let (before, current) = (number(), Path::new(env!("CARGO_BIN_EXE_nydusd")));
-    let waiting = preload(&place.mnt().join("1"));
+    let waiting = preload(&sandbox.mnt().join("1"));
     wait_for_reads(&first, 1024);
     holder.upgrade(current).unwrap();
     wait_for_reads(&first, waiting);
     std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
     assert_eq!(number(), before);
 
-    let waiting = waiting + preload(&place.mnt().join("2"));
+    let waiting = waiting + preload(&sandbox.mnt().join("2"));
     wait_for_reads(&first, waiting);
     holder.upgrade(Path::new(&released)).unwrap();
     wait_for_reads(&first, 1024);
     holder.upgrade(current).unwrap();
     wait_for_reads(&first, waiting);
-    origin.set(Mood::Serve);
-    ["1", "2"].iter().for_each(|name| assert_whole(&place.mnt().join(name)));
+    registry.set(Behavior::Serve);
+    ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
-    end(&place, &holder);
+    end(&sandbox, &holder);
 
     // The released nydusd cannot handle the file handles of a new connection.
-    let mut second = held(&place, &[]);
+    let mut second = start_with_holder(&sandbox, &[]);
     assert!(holder.upgrade(Path::new(&released)).unwrap_err().to_string().contains("cannot take over"));
     kill(Pid::from_raw(holder.status().unwrap().pid.unwrap()), Signal::SIGTERM).unwrap();
     second.wait();
@@ -116,8 +116,8 @@ fn waiting_threads_take_little_memory_and_give_it_back() {
     if !can_mount() {
         return;
     }
-    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Serve), Place::new());
-    let daemon = place.start(&[]);
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let daemon = sandbox.start(&[]);
     let megabytes = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.pid())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -125,16 +125,16 @@ fn waiting_threads_take_little_memory_and_give_it_back() {
     };
     // The second round reuses the memory that the first has freed.
     for name in ["1", "2"] {
-        let mut config = place.config(origin.backend());
+        let mut config = sandbox.config(registry.backend());
         config["amplify_io"] = 0.into();
-        config["device"]["cache"]["config"]["work_dir"] = serde_json::json!(place.path(name));
-        origin.set(Mood::Serve);
+        config["device"]["cache"]["config"]["work_dir"] = serde_json::json!(sandbox.path(name));
+        registry.set(Behavior::Serve);
         mount(&daemon, &format!("/{name}"), &config);
-        std::fs::read(place.mnt().join(name).join("hl-in-root")).unwrap();
-        origin.set(Mood::Hold);
-        wait_for_reads(&daemon, preload(&place.mnt().join(name)));
+        std::fs::read(sandbox.mnt().join(name).join("hl-in-root")).unwrap();
+        registry.set(Behavior::Stall);
+        wait_for_reads(&daemon, preload(&sandbox.mnt().join(name)));
         assert!(megabytes() < 160, "{} MiB for 256 threads", megabytes());
-        origin.set(Mood::Serve);
+        registry.set(Behavior::Serve);
         wait_for_reads(&daemon, 0);
         wait_for("the memory to be given back", || megabytes() < 32);
     }

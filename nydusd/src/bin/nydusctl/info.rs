@@ -7,7 +7,7 @@ use serde_json::to_string as json;
 
 pub(super) async fn run(client: &Client, raw: bool) -> anyhow::Result<()> {
     let info = client.info().await?;
-    super::say(&if raw { json(&info)? } else { describe(&info) })
+    super::print(&if raw { json(&info)? } else { describe(&info) })
 }
 
 fn describe(info: &DaemonInfo) -> String {

@@ -91,15 +91,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Metrics(options) => metrics::run(&client(), options, cli.raw).await,
         Command::Mount(options) => mount::run(&client(), options).await,
         Command::Profile(options) => profile::run(&client(), options).await,
-        Command::Trace(options) => say(&trace::run(&client(), &options, cli.raw).await?),
-        Command::Swarm(options) => say(&swarm::run(&options, cli.raw).await?),
+        Command::Trace(options) => print(&trace::run(&client(), &options, cli.raw).await?),
+        Command::Swarm(options) => print(&swarm::run(&options, cli.raw).await?),
         Command::Upgrade(options) => upgrade::run(&client(), options).await,
         Command::Umount(options) => umount::run(&client(), options).await,
     }
 }
 
 /// Prints a line. Exits quietly on a broken pipe.
-fn say(text: &str) -> anyhow::Result<()> {
+fn print(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
@@ -116,7 +116,7 @@ async fn mountpoints(client: &Client) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns `id`, or the only mountpoint.
-async fn the_one(client: &Client, id: Option<String>) -> anyhow::Result<String> {
+async fn select_mountpoint(client: &Client, id: Option<String>) -> anyhow::Result<String> {
     match id {
         Some(id) => Ok(id),
         None => match mountpoints(client).await?.as_slice() {

@@ -9,7 +9,7 @@ use nydusd::api::types::{BackendMetrics, CacheMetrics, FsMetrics, PrefetchMetric
 use nydusd::api::{Client, ClientError};
 use serde::Serialize;
 
-use super::{mountpoints, say, the_one};
+use super::{mountpoints, print, select_mountpoint};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -46,7 +46,7 @@ pub(super) async fn run(client: &Client, Options { category, interval, id }: Opt
             Category::Prefetch => render(&client.prefetch_metrics(Some(id)).await?, raw, prefetch),
             Category::Fsstats => render(&client.fs_metrics(Some(id)).await?, raw, filesystem),
         }?;
-        say(&format!("{heading}{text}"))?;
+        print(&format!("{heading}{text}"))?;
     }
     Ok(())
 }
@@ -68,7 +68,7 @@ async fn cache_metrics(client: &Client, mountpoint: &str) -> Result<CacheMetrics
 }
 
 async fn watch(client: &Client, id: Option<String>, every: Duration) -> anyhow::Result<()> {
-    let id = the_one(client, id).await?;
+    let id = select_mountpoint(client, id).await?;
     let mut last = client.backend_metrics(Some(&id)).await?;
     loop {
         tokio::time::sleep(every).await;
@@ -77,7 +77,7 @@ async fn watch(client: &Client, id: Option<String>, every: Duration) -> anyhow::
         let requests = now.read_count.saturating_sub(last.read_count);
         let errors = now.read_errors.saturating_sub(last.read_errors);
         let rate = bytes / 1024 / every.as_secs().max(1);
-        say(&format!("Backend Read Bandwidth: {rate} KB/S   Requests: {requests}   Errors: {errors}"))?;
+        print(&format!("Backend Read Bandwidth: {rate} KB/S   Requests: {requests}   Errors: {errors}"))?;
         last = now;
     }
 }

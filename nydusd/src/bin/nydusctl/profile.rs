@@ -11,6 +11,6 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(client: &Client, options: Options) -> anyhow::Result<()> {
-    let id = super::the_one(client, options.id).await?;
-    super::say(&serde_json::to_string_pretty(&client.learned_files(Some(&id)).await?)?)
+    let id = super::select_mountpoint(client, options.id).await?;
+    super::print(&serde_json::to_string_pretty(&client.profile(Some(&id)).await?)?)
 }

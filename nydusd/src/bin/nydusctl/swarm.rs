@@ -16,9 +16,9 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// In bytes.
-const MOST: usize = 64 << 20;
+const MAX_RESPONSE_SIZE: usize = 64 << 20;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -26,11 +26,11 @@ pub(super) struct Options {
     #[arg(long, global = true, value_name = "ADDRESS", default_value = "127.0.0.1:4002")]
     address: String,
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Command {
     /// Show this node's peer ID, state, traffic and problems
     Status,
     /// List the nodes of the cluster
@@ -48,33 +48,33 @@ enum What {
 }
 
 /// Runs a subcommand and returns its output.
-pub(super) async fn run(Options { address, what }: &Options, raw: bool) -> anyhow::Result<String> {
-    let path = match what {
-        What::Status => "/swarm/status",
-        What::Peers => "/swarm/peers",
-        What::Blobs => "/swarm/blobs",
-        What::Forget { digest, socket } => return forget(digest, socket).await,
+pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> anyhow::Result<String> {
+    let path = match command {
+        Command::Status => "/swarm/status",
+        Command::Peers => "/swarm/peers",
+        Command::Blobs => "/swarm/blobs",
+        Command::Forget { digest, socket } => return forget(digest, socket).await,
     };
-    let asking = async { ask(TcpStream::connect(address).await?, Method::GET, path, address).await };
-    let text = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("timed out after {LIMIT:?}"));
+    let response = async { request(TcpStream::connect(address).await?, Method::GET, path, address).await };
+    let text = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| bail!("timed out after {TIMEOUT:?}"));
     let text = text.with_context(|| {
         format!("cannot query nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
     })?;
     if raw {
         return Ok(String::from_utf8_lossy(&text).into_owned());
     }
-    Ok(match what {
-        What::Peers => peers(&read::<Vec<Peer>>(&text)?),
-        What::Blobs => blobs(&read::<Vec<Blob>>(&text)?),
-        _ => status(read::<Option<Diagnosis>>(&text)?.as_ref()),
+    Ok(match command {
+        Command::Peers => peers(&parse::<Vec<Peer>>(&text)?),
+        Command::Blobs => blobs(&parse::<Vec<Blob>>(&text)?),
+        _ => status(parse::<Option<Diagnosis>>(&text)?.as_ref()),
     })
 }
 
 async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
     let path = format!("/swarm/forget/{digest}");
-    let asking = async { ask(UnixStream::connect(socket).await?, Method::POST, &path, "nydus-p2p").await };
-    let told = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("timed out after {LIMIT:?}"));
-    let told = told.with_context(|| {
+    let response = async { request(UnixStream::connect(socket).await?, Method::POST, &path, "nydus-p2p").await };
+    let body = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| bail!("timed out after {TIMEOUT:?}"));
+    let body = body.with_context(|| {
         format!(
             "cannot delete {digest} through {}; check that nydus-p2p runs with a [swarm] section, that this \
              is control.sock in its data_dir, and that you are its user",
@@ -82,11 +82,11 @@ async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
         )
     })?;
     // The first release of nydus-p2p returns an empty body.
-    let delivery = if told.is_empty() { None } else { Some(read(&told)?) };
-    Ok(deleting(digest, delivery))
+    let delivery = if body.is_empty() { None } else { Some(parse(&body)?) };
+    Ok(forget_summary(digest, delivery))
 }
 
-fn deleting(digest: &str, delivery: Option<Delivery>) -> String {
+fn forget_summary(digest: &str, delivery: Option<Delivery>) -> String {
     let nodes = delivery.map_or_else(|| "all".into(), |to| format!("{} of {}", to.reachable, to.members));
     let mut out = format!(
         "deleting {digest} on {nodes} nodes: peers serve it for up to 10 s more, and do not cache it again for 24 h"
@@ -97,11 +97,11 @@ fn deleting(digest: &str, delivery: Option<Delivery>) -> String {
     out
 }
 
-fn read<T: DeserializeOwned>(text: &[u8]) -> anyhow::Result<T> {
+fn parse<T: DeserializeOwned>(text: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(text).context("unknown response format: use the same version of nydusctl and nydus-p2p")
 }
 
-async fn ask(
+async fn request(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     method: Method,
     path: &str,
@@ -111,9 +111,9 @@ async fn ask(
     // The task ends with the response, or with the process.
     tokio::spawn(connection);
     let request = Request::builder().method(method).uri(path).header("host", host).body(Empty::<Bytes>::new())?;
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
-    let body = match Limited::new(answer.into_body(), MOST).collect().await {
+    let response = sender.send_request(request).await?;
+    let status = response.status();
+    let body = match Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => bail!("response truncated: {error}"),
     };
@@ -177,16 +177,16 @@ mod tests {
     fn the_status_lists_problems_and_accepts_a_daemon_that_reports_none() {
         let released = r#"{"peer":"p","address":"a","zone":"","standing":"joining","members":0,"stored_bytes":0,
             "registry_bytes":0,"peer_bytes":0,"sent_bytes":0,"egress_ratio":null,"quarantines":0"#;
-        let printed = |rest: &str| status(Some(&read(format!("{released}{rest}").as_bytes()).unwrap()));
+        let printed = |rest: &str| status(Some(&parse(format!("{released}{rest}").as_bytes()).unwrap()));
         assert!(!printed("}").contains("Problem"));
         assert!(printed(r#","problems":["no UDP"]}"#).ends_with("\nProblem:                no UDP"));
     }
 
     #[test]
     fn forget_says_how_many_nodes_it_reaches() {
-        let printed = |reachable| deleting("d", Some(Delivery { reachable, members: 3 }));
+        let printed = |reachable| forget_summary("d", Some(Delivery { reachable, members: 3 }));
         assert!(printed(3).contains("on 3 of 3 nodes") && !printed(3).contains("others"));
         assert!(printed(1).contains("on 1 of 3 nodes") && printed(1).contains("others"));
-        assert!(deleting("d", None).contains("on all nodes"));
+        assert!(forget_summary("d", None).contains("on all nodes"));
     }
 }

@@ -39,11 +39,11 @@ pub(super) async fn run(client: &Client, options: &Options, raw: bool) -> anyhow
     if raw { Ok(report.to_string()) } else { table(&report["otherData"]) }
 }
 
-fn table(sums: &Value) -> anyhow::Result<String> {
-    let (Some(reads), Some(parts)) = (sums["reads"].as_u64(), sums["for"].as_object()) else {
-        bail!("invalid trace summary: {sums}");
+fn table(totals: &Value) -> anyhow::Result<String> {
+    let (Some(reads), Some(parts)) = (totals["reads"].as_u64(), totals["for"].as_object()) else {
+        bail!("invalid trace summary: {totals}");
     };
-    let all = sums["waited"].as_f64().unwrap_or(0.0);
+    let all = totals["waited"].as_f64().unwrap_or(0.0);
     let mut out = format!("{reads} reads waited, {:.2} s in all", all / 1e3);
     let mut parts: Vec<(&str, f64)> =
         parts.iter().map(|(name, time)| (name.as_str(), time.as_f64().unwrap_or(0.0))).collect();
@@ -51,7 +51,7 @@ fn table(sums: &Value) -> anyhow::Result<String> {
     for (name, time) in parts.into_iter().filter(|(_, time)| *time > 0.0) {
         write!(out, "\n  {name:<11} {:>7.2} s {:>4.0} %", time / 1e3, 100.0 * time / all.max(f64::MIN_POSITIVE))?;
     }
-    if let Some(lost @ 1..) = sums["lost"].as_u64() {
+    if let Some(lost @ 1..) = totals["lost"].as_u64() {
         write!(out, "\n{lost} events were dropped: record for a shorter time")?;
     }
     Ok(out)
@@ -65,10 +65,10 @@ mod tests {
 
     #[test]
     fn the_longest_wait_comes_first_and_what_nobody_waited_for_is_left_out() {
-        let sums =
+        let totals =
             json!({"reads": 3, "waited": 2000.0, "for": {"disk": 0.0, "queue": 500.0, "transfer": 1500.0}, "lost": 0});
-        let want = "3 reads waited, 2.00 s in all\n  transfer       1.50 s   75 %\n  queue          0.50 s   25 %";
-        assert_eq!(table(&sums).unwrap(), want);
+        let expected = "3 reads waited, 2.00 s in all\n  transfer       1.50 s   75 %\n  queue          0.50 s   25 %";
+        assert_eq!(table(&totals).unwrap(), expected);
         assert!(table(&json!({})).is_err());
     }
 }

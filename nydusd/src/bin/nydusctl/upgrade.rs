@@ -20,5 +20,5 @@ pub(super) async fn run(client: &Client, Options { program }: Options) -> anyhow
     holder.status().context("cannot upgrade under running containers: this nydusd has no holder")?;
     tokio::task::spawn_blocking(move || holder.upgrade(&program)).await??;
     let version = client.info().await?.version;
-    super::say(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
+    super::print(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
 }

@@ -5,9 +5,9 @@ use nydus_rafs::{Attr, Kind};
 
 use crate::backend_source::BACKEND_SOURCE;
 use crate::fuse::inodes::{NodeId, ROOT, USERNS};
-use crate::fuse::namespace::Shown;
+use crate::fuse::namespace::ImageRef;
 
-pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 {
+pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat64 {
     let (uid, gid) = (attr.uid.unwrap_or(instance.owner().0), attr.gid.unwrap_or(instance.owner().1));
     let (uid, gid) = instance.owners.map_or((uid, gid), |owners| (owners.user(uid), owners.group(gid)));
     // An image stores only mtime. It also stands for atime and ctime, much as in an unpacked layer.

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{Changed, Mode, MountIndex, Namespace, Pseudo, Table, View};
-use crate::backend_source::Answers;
+use crate::backend_source::Responses;
 use crate::fuse::NodeId;
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
-use crate::instance::{Instance, Recipe};
+use crate::instance::{Instance, SavedSpec};
 
 /// Runtime settings, by mountpoint.
-pub(crate) type Values = BTreeMap<String, BTreeMap<String, String>>;
+pub(crate) type RuntimeSettings = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The mount state for a successor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,20 +25,21 @@ pub(crate) struct Saved {
     next_mount: u16,
     directories: Vec<Directory>,
     pub(crate) images: Vec<Image>,
-    views: Vec<OtherOwners>,
+    views: Vec<SavedView>,
     #[serde(default)]
     identities: BTreeMap<u16, Identity>,
     #[serde(default)]
     handles: bool,
     /// Pending invalidations, as parent and name.
-    revoking: Vec<(u64, String)>,
-    pub(crate) values: Values,
+    #[serde(rename = "revoking")]
+    pending_invalidations: Vec<(u64, String)>,
+    pub(crate) values: RuntimeSettings,
     /// The contents of CA files, by path.
     #[serde(default)]
     pub(crate) certificates: BTreeMap<String, String>,
     /// The snapshotter's responses, by mountpoint.
-    #[serde(default)]
-    pub(crate) answers: BTreeMap<String, Answers>,
+    #[serde(default, rename = "answers")]
+    pub(crate) responses: BTreeMap<String, Responses>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,12 +53,13 @@ struct Directory {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Image {
     mount: u16,
-    recipe: Arc<RawValue>,
+    #[serde(rename = "recipe")]
+    saved_spec: Arc<RawValue>,
 }
 
 /// The name encodes the ID mapping.
 #[derive(Debug, Serialize, Deserialize)]
-struct OtherOwners {
+struct SavedView {
     mount: u16,
     of: u16,
     name: String,
@@ -68,8 +70,8 @@ impl Image {
         MountIndex(self.mount)
     }
 
-    pub(crate) fn recipe(&self) -> serde_json::Result<Recipe> {
-        serde_json::from_str(self.recipe.get())
+    pub(crate) fn saved_spec(&self) -> serde_json::Result<SavedSpec> {
+        serde_json::from_str(self.saved_spec.get())
     }
 }
 
@@ -82,10 +84,10 @@ impl Saved {
     pub(crate) fn of(
         table: &Table,
         mode: Mode,
-        revoking: &[Changed],
-        values: Values,
+        pending: &[Changed],
+        values: RuntimeSettings,
         certificates: BTreeMap<String, String>,
-        answers: BTreeMap<String, Answers>,
+        responses: BTreeMap<String, Responses>,
     ) -> serde_json::Result<Self> {
         let directory = |(node, pseudo): (&u64, &Pseudo)| Directory {
             node: *node,
@@ -93,11 +95,13 @@ impl Saved {
             name: text(&pseudo.name),
             mount: pseudo.mount.map(|mount| mount.0),
         };
-        let image =
-            |(mount, instance): (&MountIndex, &Arc<Instance>)| Ok(Image { mount: mount.0, recipe: instance.recipe()? });
-        let lost = table.lost.iter().map(|(mount, recipe)| Ok(Image { mount: mount.0, recipe: recipe.clone() }));
+        let image = |(mount, instance): (&MountIndex, &Arc<Instance>)| {
+            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()? })
+        };
+        let lost =
+            table.lost.iter().map(|(mount, saved_spec)| Ok(Image { mount: mount.0, saved_spec: saved_spec.clone() }));
         let view =
-            |(mount, view): (&MountIndex, &View)| OtherOwners { mount: mount.0, of: view.of.0, name: text(&view.name) };
+            |(mount, view): (&MountIndex, &View)| SavedView { mount: mount.0, of: view.of.0, name: text(&view.name) };
         Ok(Self {
             mode,
             next_node: table.next_node,
@@ -107,10 +111,10 @@ impl Saved {
             views: table.views.iter().map(view).collect(),
             identities: table.identities.iter().map(|(mount, identity)| (mount.0, *identity)).collect(),
             handles: table.handles,
-            revoking: revoking.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
+            pending_invalidations: pending.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
             values,
             certificates,
-            answers,
+            responses,
         })
     }
 
@@ -133,7 +137,7 @@ impl Saved {
                 parent.children.insert(name.into(), node);
             }
         }
-        let view = |saved: OtherOwners| {
+        let view = |saved: SavedView| {
             let (_, owners) = Owners::of_name(OsStr::new(&saved.name))?;
             let view = View { of: MountIndex(saved.of), owners: Arc::new(owners), name: saved.name.into() };
             Some((MountIndex(saved.mount), view))
@@ -141,7 +145,7 @@ impl Saved {
         let lost = self.images.into_iter().filter(|image| !mounts.contains_key(&image.mount()));
         let table = Table {
             nodes,
-            lost: lost.map(|image| (image.mount(), image.recipe)).collect(),
+            lost: lost.map(|image| (image.mount(), image.saved_spec)).collect(),
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
             identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),
@@ -149,9 +153,9 @@ impl Saved {
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
-        let revoking = self.revoking.into_iter();
-        let revoking = revoking.map(|(parent, name)| Changed { parent: NodeId(parent), name: name.into() });
-        *namespace.revoking() = revoking.collect();
+        let pending = self.pending_invalidations.into_iter();
+        let pending = pending.map(|(parent, name)| Changed { parent: NodeId(parent), name: name.into() });
+        *namespace.pending_invalidations() = pending.collect();
         *namespace.0.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
     }
 }

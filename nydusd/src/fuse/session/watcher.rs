@@ -12,7 +12,7 @@ use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, End, Read, Step};
 
 /// Between checks of the waiting reads.
-const INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Between warnings about failed reads.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,10 +43,10 @@ impl Shared {
     pub(super) fn watch(self: Arc<Self>) {
         let mut logged: Option<Instant> = None;
         while self.wait_for_reads() {
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(CHECK_INTERVAL);
             let dying = self.dying();
             let steps = lock(&self.waiting).0.review(&dying, |read| self.filesystem.is_local(read), Instant::now());
-            let ends: Vec<End> = steps.into_iter().filter_map(|step| self.carry_out(step)).collect();
+            let ends: Vec<End> = steps.into_iter().filter_map(|step| self.execute(step)).collect();
             let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());
             if expired + shed > 0 && logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
                 logged = Some(Instant::now());
@@ -84,7 +84,7 @@ impl Shared {
         !*self.ended.borrow()
     }
 
-    fn carry_out(self: &Arc<Self>, step: Step) -> Option<End> {
+    fn execute(self: &Arc<Self>, step: Step) -> Option<End> {
         let answer = |read: Read, end| {
             self.reply(read.unique, Err(if end == End::Interrupted { INTERRUPTED } else { FAILED }));
             Some(end)

@@ -25,16 +25,16 @@ use crate::fuse::filesystem::Filesystem;
 use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, Read, Waiter};
-use crate::sys::allocator::{Buffer, give_back};
+use crate::sys::allocator::{Buffer, trim_heap};
 use crate::sys::shared::REQUEST;
 
-const MOST_THREADS: usize = 1024;
+const MAX_THREADS: usize = 1024;
 
 /// Idle threads kept beyond the configured number, to avoid churn under changing load. Each may hold 1 MiB of reply buffer.
 const SPARE_THREADS: usize = 4;
 
 /// After a load that needed this many threads, the heap is trimmed.
-const FLOOD: usize = 128;
+const TRIM_THRESHOLD: usize = 128;
 
 /// Set by the kernel in the id of an interrupt request.
 const INTERRUPT_BIT: u64 = 1;
@@ -67,10 +67,10 @@ impl Shared {
     /// Starts a thread, unless the pool is full.
     pub(super) fn spawn(self: &Arc<Self>) {
         let threads = self.threads.fetch_add(1, Ordering::Relaxed);
-        if threads >= FLOOD {
-            self.flooded.store(true, Ordering::Relaxed);
+        if threads >= TRIM_THRESHOLD {
+            self.needs_trim.store(true, Ordering::Relaxed);
         }
-        if threads < MOST_THREADS {
+        if threads < MAX_THREADS {
             let start =
                 |worker: Worker| thread::Builder::new().name("fuse_server".to_owned()).spawn(move || worker.run());
             match Worker::new(self.clone()).and_then(start) {
@@ -115,7 +115,7 @@ impl Worker {
         loop {
             let job = lock(&shared.jobs).pop_front();
             if let Some(job) = job {
-                self.take_up(job);
+                self.run_job(job);
                 continue;
             }
             if shared.idle.fetch_add(1, Ordering::AcqRel) >= shared.options.threads + SPARE_THREADS {
@@ -125,8 +125,8 @@ impl Worker {
             }
             let slot: &Arc<Slot> =
                 own.get_or_insert_with(|| shared.slots.add(shared.requests.as_ref().map(Requests::take)));
-            let result = match slot.place() {
-                Some(place) => place.receive(&shared.device, &mut self.rest, &mut request),
+            let result = match slot.shared_slot() {
+                Some(shared_slot) => shared_slot.receive(&shared.device, &mut self.rest, &mut request),
                 None => read(&shared.device, &mut self.rest).inspect(|len| {
                     let len = REQUEST.min(*len);
                     request[..len].copy_from_slice(&self.rest[..len]);
@@ -155,25 +155,25 @@ impl Worker {
         }
         own.inspect(|slot| shared.slots.remove(slot));
         let quiet = shared.threads.fetch_sub(1, Ordering::Relaxed) <= shared.options.threads + 2 * SPARE_THREADS;
-        if quiet && shared.flooded.swap(false, Ordering::Relaxed) {
-            give_back();
+        if quiet && shared.needs_trim.swap(false, Ordering::Relaxed) {
+            trim_heap();
         }
     }
 
-    fn take_up(&mut self, job: Job) {
+    fn run_job(&mut self, job: Job) {
         match job {
             Job::Resumed(Waiter { read, slot, .. }) => {
                 self.read(&read, None, false);
                 self.shared.release(&slot, read.unique);
             }
-            Job::Inherited(Unanswered { place, mut request, interrupted, hopeless }) => {
+            Job::Inherited(Unanswered { shared_slot, mut request, interrupted, poisoned }) => {
                 let Some(header) = header(&*request) else { return };
-                let slot = self.shared.slots.add(Some(place));
+                let slot = self.shared.slots.add(Some(shared_slot));
                 slot.begin(header.unique, header.opcode, header.nodeid);
                 if interrupted {
                     slot.interrupt(header.unique);
                 }
-                if hopeless {
+                if poisoned {
                     let (node, opcode) = (header.nodeid, header.opcode);
                     tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
                     self.shared.reply(header.unique, Err(FAILED));

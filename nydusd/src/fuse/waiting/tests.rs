@@ -6,14 +6,14 @@ use crate::fuse::slot::Slots;
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// [`Waiting`] with a manual clock.
-struct Bench {
+struct Fixture {
     waiting: Waiting,
     slots: Slots,
     now: Instant,
     uniques: u64,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         Self { waiting: Waiting::default(), slots: Slots::default(), now: Instant::now(), uniques: 0 }
     }
@@ -48,77 +48,77 @@ impl Bench {
 
 #[test]
 fn a_flood_leaves_threads_for_other_files_images_and_local_reads() {
-    let mut bench = Bench::new();
-    assert_eq!(bench.flood(1, std::iter::repeat_n(1, 1000)).len(), PER_FILE);
-    assert_eq!(bench.enter(1, 1, true).1, Admission::Fetch);
-    assert_eq!(bench.flood(1, 2..1000).len(), 256 - PER_FILE - 1);
-    assert_eq!(bench.flood(2, 0..1000).len(), 256);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.flood(1, std::iter::repeat_n(1, 1000)).len(), MAX_PER_FILE);
+    assert_eq!(fixture.enter(1, 1, true).1, Admission::Fetch);
+    assert_eq!(fixture.flood(1, 2..1000).len(), 256 - MAX_PER_FILE - 1);
+    assert_eq!(fixture.flood(2, 0..1000).len(), 256);
     for image in 3..90 {
-        assert_eq!(bench.flood(image, 0..300).len(), 4, "image {image}");
+        assert_eq!(fixture.flood(image, 0..300).len(), 4, "image {image}");
     }
 }
 
 #[test]
 fn parked_reads_follow_in_order_and_expire_only_without_progress() {
-    let mut bench = Bench::new();
-    let first = bench.flood(1, std::iter::repeat_n(1, PER_FILE + 10));
+    let mut fixture = Fixture::new();
+    let first = fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + 10));
     for (at, read) in first[..3].iter().enumerate() {
-        assert_eq!(bench.after(DEADLINE, None), []);
-        let next = bench.waiting.finish(read, true, bench.now).unwrap();
-        assert_eq!(next.read.unique, 2 * (PER_FILE + at + 1) as u64);
+        assert_eq!(fixture.after(DEADLINE, None), []);
+        let next = fixture.waiting.finish(read, true, fixture.now).unwrap();
+        assert_eq!(next.read.unique, 2 * (MAX_PER_FILE + at + 1) as u64);
     }
-    let ended = bench.after(DEADLINE + GRACE, None);
-    assert!(ended.len() == PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired), "{ended:?}");
+    let ended = fixture.after(DEADLINE + GRACE, None);
+    assert!(ended.len() == MAX_PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired), "{ended:?}");
 }
 
 #[test]
 fn a_signal_ends_a_read_only_if_the_reader_dies_or_cannot_be_seen() {
-    let mut bench = Bench::new();
-    let (read, _) = bench.enter(1, 1, false);
-    assert_eq!(bench.after(UNSEEN, Some(true)), []);
-    bench.slots.interrupt(read.unique);
-    assert_eq!(bench.after(UNSEEN * 10, Some(false)), []);
-    assert_eq!(bench.after(Duration::ZERO, Some(true)), [(read.unique, End::Interrupted)]);
-    let (read, _) = bench.enter(1, 2, false);
-    bench.slots.interrupt(read.unique);
-    assert_eq!(bench.after(Duration::ZERO, None), []);
-    assert_eq!(bench.after(UNSEEN, None), [(read.unique, End::Interrupted)]);
+    let mut fixture = Fixture::new();
+    let (read, _) = fixture.enter(1, 1, false);
+    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, Some(true)), []);
+    fixture.slots.interrupt(read.unique);
+    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT * 10, Some(false)), []);
+    assert_eq!(fixture.after(Duration::ZERO, Some(true)), [(read.unique, End::Interrupted)]);
+    let (read, _) = fixture.enter(1, 2, false);
+    fixture.slots.interrupt(read.unique);
+    assert_eq!(fixture.after(Duration::ZERO, None), []);
+    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, None), [(read.unique, End::Interrupted)]);
 }
 
 #[test]
 fn the_third_request_of_a_signalled_reader_fails_at_once() {
     for (signalled, third) in [(true, Admission::Refused), (false, Admission::Fetch)] {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         for _ in 0..2 {
-            let (read, admission) = bench.enter(1, 1, false);
-            assert!(admission == Admission::Fetch && (!signalled || bench.slots.interrupt(read.unique)));
-            bench.after(DEADLINE, Some(false));
-            bench.waiting.finish(&read, false, bench.now);
+            let (read, admission) = fixture.enter(1, 1, false);
+            assert!(admission == Admission::Fetch && (!signalled || fixture.slots.interrupt(read.unique)));
+            fixture.after(DEADLINE, Some(false));
+            fixture.waiting.finish(&read, false, fixture.now);
         }
-        assert_eq!(bench.enter(1, 1, false).1, third);
-        bench.after(Duration::from_secs(1), None);
-        assert_eq!(bench.enter(1, 1, false).1, Admission::Fetch, "the failure is forgotten");
+        assert_eq!(fixture.enter(1, 1, false).1, third);
+        fixture.after(Duration::from_secs(1), None);
+        assert_eq!(fixture.enter(1, 1, false).1, Admission::Fetch, "the failure is forgotten");
     }
 }
 
 #[test]
 fn the_deadline_counts_from_the_first_request_for_a_chunk() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     for _ in 0..2 {
-        let (read, _) = bench.enter(1, 1, false);
-        bench.after(Duration::from_secs(25), None);
-        bench.waiting.finish(&read, false, bench.now);
+        let (read, _) = fixture.enter(1, 1, false);
+        fixture.after(Duration::from_secs(25), None);
+        fixture.waiting.finish(&read, false, fixture.now);
     }
-    let (third, _) = bench.enter(1, 1, false);
-    assert_eq!(bench.after(Duration::from_secs(10), None), []);
-    assert_eq!(bench.after(GRACE, None), [(third.unique, End::Expired)]);
+    let (third, _) = fixture.enter(1, 1, false);
+    assert_eq!(fixture.after(Duration::from_secs(10), None), []);
+    assert_eq!(fixture.after(GRACE, None), [(third.unique, End::Expired)]);
 }
 
 #[test]
 fn surplus_read_ahead_is_shed_but_not_the_last_request_of_a_thread() {
-    let mut bench = Bench::new();
-    bench.flood(1, std::iter::repeat_n(1, PER_FILE + MOST_PARKED + 2));
-    let mut ended = bench.after(Duration::ZERO, None);
+    let mut fixture = Fixture::new();
+    fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + MAX_PARKED + 2));
+    let mut ended = fixture.after(Duration::ZERO, None);
     ended.sort_unstable_by_key(|(unique, _)| *unique);
-    assert_eq!(ended, [(bench.uniques - 4, End::Shed), (bench.uniques - 2, End::Shed)]);
+    assert_eq!(ended, [(fixture.uniques - 4, End::Shed), (fixture.uniques - 2, End::Shed)]);
 }

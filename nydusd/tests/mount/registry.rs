@@ -16,61 +16,66 @@ use tokio::sync::watch;
 
 /// How the registry handles blob requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum Behavior {
     Serve,
     /// Stalls until the behavior changes.
-    Hold,
+    Stall,
     /// Flips one bit in each byte.
-    Flip,
+    Corrupt,
 }
 
 #[derive(Clone)]
 struct Inner {
     dir: PathBuf,
-    mood: watch::Receiver<Mood>,
+    behavior: watch::Receiver<Behavior>,
     requests: Arc<AtomicUsize>,
-    held: Arc<AtomicUsize>,
+    stalled: Arc<AtomicUsize>,
     lengths: Arc<Mutex<Vec<usize>>>,
 }
 
 /// A registry on a free local port. It stops when dropped.
-pub(crate) struct Origin {
+pub(crate) struct TestRegistry {
     runtime: Option<Runtime>,
-    mood: watch::Sender<Mood>,
+    behavior: watch::Sender<Behavior>,
     inner: Inner,
     address: String,
 }
 
-impl Origin {
-    pub(crate) fn serve(dir: PathBuf, mood: Mood) -> Self {
-        let (sender, receiver) = watch::channel(mood);
-        let inner =
-            Inner { dir, mood: receiver, requests: Arc::default(), held: Arc::default(), lengths: Arc::default() };
-        let mut origin = Self { runtime: None, mood: sender, inner, address: "127.0.0.1:0".to_owned() };
-        origin.rise();
-        origin
+impl TestRegistry {
+    pub(crate) fn serve(dir: PathBuf, behavior: Behavior) -> Self {
+        let (sender, receiver) = watch::channel(behavior);
+        let inner = Inner {
+            dir,
+            behavior: receiver,
+            requests: Arc::default(),
+            stalled: Arc::default(),
+            lengths: Arc::default(),
+        };
+        let mut registry = Self { runtime: None, behavior: sender, inner, address: "127.0.0.1:0".to_owned() };
+        registry.start();
+        registry
     }
 
     /// Closes all connections and refuses new ones.
-    pub(crate) fn fall(&mut self) {
+    pub(crate) fn stop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
         }
-        self.inner.held.store(0, Ordering::SeqCst);
+        self.inner.stalled.store(0, Ordering::SeqCst);
     }
 
     /// Starts listening, at the same address after a stop.
-    pub(crate) fn rise(&mut self) {
+    pub(crate) fn start(&mut self) {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind(&self.address)).unwrap();
         self.address = listener.local_addr().unwrap().to_string();
-        let router = Router::new().fallback(answer).with_state(self.inner.clone());
+        let router = Router::new().fallback(handle).with_state(self.inner.clone());
         runtime.spawn(async move { axum::serve(listener, router).await });
         self.runtime = Some(runtime);
     }
 
-    pub(crate) fn set(&self, mood: Mood) {
-        self.mood.send_replace(mood);
+    pub(crate) fn set(&self, behavior: Behavior) {
+        self.behavior.send_replace(behavior);
     }
 
     pub(crate) fn requests(&self) -> usize {
@@ -83,8 +88,8 @@ impl Origin {
     }
 
     /// Returns the number of stalled requests, without a mount's one-byte warm-up.
-    pub(crate) fn held(&self) -> usize {
-        self.inner.held.load(Ordering::SeqCst)
+    pub(crate) fn stalled(&self) -> usize {
+        self.inner.stalled.load(Ordering::SeqCst)
     }
 
     pub(crate) fn backend(&self) -> Value {
@@ -92,23 +97,23 @@ impl Origin {
     }
 }
 
-async fn answer(State(inner): State<Inner>, request: Request) -> Response {
+async fn handle(State(inner): State<Inner>, request: Request) -> Response {
     let status = |status: StatusCode| Response::builder().status(status).body(Body::empty()).unwrap();
     inner.requests.fetch_add(1, Ordering::SeqCst);
     let Some(id) = request.uri().path().strip_prefix("/v2/library/test/blobs/sha256:") else {
         return status(if request.uri().path() == "/v2/" { StatusCode::OK } else { StatusCode::NOT_FOUND });
     };
-    let mut mood = inner.mood.clone();
-    if *mood.borrow_and_update() == Mood::Hold {
+    let mut behavior = inner.behavior.clone();
+    if *behavior.borrow_and_update() == Behavior::Stall {
         let count = usize::from(request.headers().get(header::RANGE).is_none_or(|range| range != "bytes=0-0"));
-        inner.held.fetch_add(count, Ordering::SeqCst);
-        let _ = mood.wait_for(|mood| *mood != Mood::Hold).await;
-        inner.held.fetch_sub(count, Ordering::SeqCst);
+        inner.stalled.fetch_add(count, Ordering::SeqCst);
+        let _ = behavior.wait_for(|behavior| *behavior != Behavior::Stall).await;
+        inner.stalled.fetch_sub(count, Ordering::SeqCst);
     }
     let Ok(mut blob) = tokio::fs::read(inner.dir.join(id)).await else {
         return status(StatusCode::NOT_FOUND);
     };
-    if *mood.borrow() == Mood::Flip {
+    if *behavior.borrow() == Behavior::Corrupt {
         blob.iter_mut().for_each(|byte| *byte ^= 1);
     }
     let total = blob.len();
