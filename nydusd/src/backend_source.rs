@@ -175,7 +175,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_address_is_a_socket_and_a_path() {
+    fn address_splits_into_socket_and_path() {
         let expected = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
         for text in ["/run/s.sock/api/v1/daemons/x/backend", "unix:///run/s.sock/api/v1/daemons/x/backend"] {
             assert_eq!(text.parse::<BackendSource>().unwrap(), expected);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_preferred_to_a_token_and_neither_is_anonymous() {
+    fn credential_prefers_password_to_token() {
         let parse = |config: Value| credential(&json!({"type": "registry", "config": config}));
         let basic = Credential::Basic { user: "u".into(), password: "p".into() };
         assert_eq!(parse(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));

@@ -227,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_well_formed() {
+    fn command_is_well_formed() {
         command().debug_assert();
     }
 
     #[test]
-    fn the_snapshotters_command_line_is_understood() {
+    fn snapshotter_command_line_parses() {
         let line = "nydusd fuse --thread-num 8 --config /c.json --bootstrap /b --mountpoint /m --apisock /a.sock \
                     --log-level debug --log-rotation-size 100 --log-file /l.log --failover-policy flush \
                     --id one --supervisor /s.sock --prefetch-files /p";
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn global_options_may_stand_on_either_side_and_no_subcommand_means_fuse() {
+    fn global_options_parse_in_any_position() {
         for line in ["nydusd -A /a fuse -M /m", "nydusd fuse -M /m -A /a", "nydusd -M /m -A /a"] {
             let got = fuse(line);
             assert_eq!((got.global.apisock, got.mountpoint), (Some("/a".into()), "/m".into()), "{line}");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_usage_errors() {
+    fn conflicting_flags_are_usage_errors() {
         for line in [
             "nydusd",
             "nydusd fuse",
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn services_that_do_not_exist_here_are_named() {
+    fn unsupported_subcommands_are_named() {
         let action = parse("nydusd singleton --fscache /dir --fscache-threads 4 -A /a".split_whitespace()).unwrap();
         assert!(matches!(action, Action::Unsupported("singleton")));
         let action = parse("nydusd virtiofs --sock /s -B /b".split_whitespace()).unwrap();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn help_stays_as_people_know_it() {
+    fn help_matches_snapshot() {
         insta::assert_snapshot!("help", command().term_width(100).render_long_help().to_string());
         let mut command = command().term_width(100);
         let fuse = command.find_subcommand_mut("fuse").unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_block_has_the_line_that_tools_look_for() {
+    fn version_has_git_commit_line() {
         assert!(build::VERSION.lines().any(|line| line.starts_with("Git Commit:")));
     }
 }

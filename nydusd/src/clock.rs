@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_written_as_the_formats_want() {
+    fn timestamps_match_formats() {
         for (seconds, nanos, log, api, http) in [
             (
                 0,

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_failures_are_kept() {
+    fn log_keeps_latest_errors() {
         let log = EventLog::default();
         for number in 0..MAX_ERRORS + 3 {
             log.push(&format!("failure {number}"));

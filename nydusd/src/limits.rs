@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_keeps_some_files_and_nothing_is_lowered() {
+    fn file_limit_keeps_reserve_and_never_drops() {
         assert_eq!(target(1_000_000, 1024, Some(100_000)), 83_616);
         assert_eq!(target(1_000_000, 1024, Some(9_223_372_036_854_775_807)), 1_000_000);
         assert_eq!(target(500, 1024, None), 500);

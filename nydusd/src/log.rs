@@ -213,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_without_extension_gets_one() {
+    fn missing_extension_is_added() {
         for (given, expected) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
             assert_eq!(with_extension(Path::new(given)), Path::new(expected));
         }
     }
 
     #[test]
-    fn a_full_log_file_is_put_aside_and_nothing_is_lost() {
+    fn rotation_loses_no_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nydusd.log");
         let mut log = LogFile::open(path.clone(), 20).unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_known_in_any_case() {
+    fn levels_ignore_case() {
         assert!(LevelControl::none().set("DEBUG") && LevelControl::none().set("Off"));
         assert!(!LevelControl::none().set("loud"));
     }

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_fall_into_the_classes_of_the_api() {
+    fn reads_fill_api_buckets() {
         let counters = FsCounters::new(true, true, true);
         for bytes in [0, 1023, 1024, 16_931, 1 << 20] {
             counters.call(Op::Read, Ino(7), true, Duration::from_micros(5));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn recently_read_inodes_are_told_once_and_in_ranges() {
+    fn latest_inodes_drain_as_ranges() {
         let counters = FsCounters::new(false, false, true);
         for ino in [5, 1, 2, 3, 8] {
             counters.read(Ino(ino), 1, Duration::ZERO);

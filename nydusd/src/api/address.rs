@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_with_a_long_path_is_bound_and_found() {
+    fn long_socket_path_binds_and_connects() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("x".repeat(120));
         std::fs::create_dir(&deep).unwrap();

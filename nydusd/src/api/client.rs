@@ -336,12 +336,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_percent_encoded_but_slashes_stay() {
+    fn query_encoding_keeps_slashes() {
         assert_eq!(with_query("/a", &[("mountpoint", "/x y&z")]), "/a?mountpoint=/x%20y%26z");
     }
 
     #[tokio::test]
-    async fn a_socket_without_a_listener_is_named() {
+    async fn connect_error_names_socket() {
         let error = Client::new("/nonexistent/api.sock").info().await.unwrap_err();
         assert!(error.is_unreachable());
         assert!(error.to_string().contains("/nonexistent/api.sock"), "{error}");

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_meant_is_refused_with_its_key_and_what_is_wanted() {
+    fn invalid_value_error_names_key() {
         for (key, values) in [
             ("scheme", ["htps", "ftp", "https://"]),
             ("blob_url_scheme", ["ftp", "HTTP", "://"]),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_that_cannot_be_asked_is_found_before_anybody_reads() {
+    fn invalid_mirror_is_rejected_early() {
         let validate_mirror = |mirror: serde_json::Value| {
             let table = serde_json::json!({ "mirrors": [{ "host": "http://good:1" }, mirror] });
             check(&serde_json::from_value(table).unwrap(), "backend.registry").map_err(|error| error.to_string())
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_is_accepted() {
+    fn valid_hosts_are_accepted() {
         for host in ["", "localhost", "127.0.0.1:5000", "[::1]:5000", "[fe80::1%25eth0]", "ghcr.io", "my_reg.local:443"]
         {
             let registry = Registry {

@@ -18,7 +18,7 @@ fn v1(change: impl FnOnce(&mut Value)) -> String {
 }
 
 #[test]
-fn nothing_is_fetched_in_advance_only_where_the_author_says_so() {
+fn unset_prefetch_differs_from_disabled() {
     let of = |section: Value| {
         let document = v1(|document| document["fs_prefetch"] = section);
         parse(&document).unwrap().config.rafs.prefetch
@@ -29,7 +29,7 @@ fn nothing_is_fetched_in_advance_only_where_the_author_says_so() {
 }
 
 #[test]
-fn the_guides_template_parses_and_a_mount_names_what_is_blank() {
+fn guide_template_needs_host_to_mount() {
     let parsed = parse(GUIDE).unwrap();
     assert_eq!(parsed.config.dialect, Dialect::V1);
     assert_eq!(parsed.config.cache.work_dir, Path::new("/var/lib/nydus/cache/"));
@@ -41,7 +41,7 @@ fn the_guides_template_parses_and_a_mount_names_what_is_blank() {
 }
 
 #[test]
-fn a_template_may_leave_the_cache_to_who_fills_it_in() {
+fn template_may_omit_cache_dir() {
     let text = v1(|d| d["device"]["cache"] = json!({"type": "blobcache"}));
     let error = parse(&text).unwrap().config.ready_to_mount().unwrap_err().to_string();
     assert!(error.contains("`device.cache.config`") && error.contains("work_dir"), "{error}");
@@ -52,13 +52,13 @@ fn a_template_may_leave_the_cache_to_who_fills_it_in() {
 }
 
 #[test]
-fn a_description_for_fscache_is_refused_by_its_key() {
+fn fscache_document_is_rejected() {
     let error = parse(r#"{"type": "bootstrap", "config": {"backend_type": "registry"}}"#).unwrap_err().to_string();
     assert!(error.contains("`type`") && error.contains("fscache"), "{error}");
 }
 
 #[test]
-fn a_filled_template_keeps_every_key_it_had() {
+fn filled_template_keeps_other_keys() {
     let mut template = Template::parse(GUIDE).unwrap();
     template.set_backend("host", "registry.example:5000");
     template.set_backend("repo", "library/python");
@@ -79,7 +79,7 @@ fn a_filled_template_keeps_every_key_it_had() {
 }
 
 #[test]
-fn a_template_keeps_keys_that_nobody_knows() {
+fn template_keeps_unknown_keys() {
     let text = v1(|document| document["device"]["backend"]["config"]["from_the_future"] = json!([1, 2]));
     let template = Template::parse(&text).unwrap();
     assert_eq!(template.backend("from_the_future"), Some(&json!([1, 2])));
@@ -87,7 +87,7 @@ fn a_template_keeps_keys_that_nobody_knows() {
 }
 
 #[test]
-fn a_wrong_type_names_its_key() {
+fn wrong_type_error_names_key() {
     type Change = fn(&mut Value);
     let cases: [(&str, Change); 13] = [
         ("device.cache.config.work_dir", |d| d["device"]["cache"]["config"]["work_dir"] = json!(5)),
@@ -113,7 +113,7 @@ fn a_wrong_type_names_its_key() {
 }
 
 #[test]
-fn version_1_prefetches_everything_unless_told_otherwise_and_version_2_does_not() {
+fn prefetch_all_default_depends_on_version() {
     let parsed = parse(&v1(|d| d["fs_prefetch"] = json!({"enable": true}))).unwrap();
     assert!(parsed.config.rafs.prefetch.prefetch_all);
     assert_eq!(parsed.config.rafs.prefetch.threads, 8);
@@ -128,7 +128,7 @@ fn version_1_prefetches_everything_unless_told_otherwise_and_version_2_does_not(
 }
 
 #[test]
-fn a_template_may_be_told_not_to_prefetch_everything() {
+fn template_defaults_prefetch_all() {
     let mut template = Template::parse(GUIDE).unwrap();
     template.default_prefetch_all(false);
     assert!(!template.resolve().unwrap().config.rafs.prefetch.prefetch_all);
@@ -139,7 +139,7 @@ fn a_template_may_be_told_not_to_prefetch_everything() {
 }
 
 #[test]
-fn no_key_of_theirs_turns_verification_off_and_ours_does() {
+fn only_skip_verification_disables_verification() {
     let text = v1(|d| {
         d["digest_validate"] = json!(false);
         d["device"]["cache"]["validate"] = json!(false);
@@ -150,7 +150,7 @@ fn no_key_of_theirs_turns_verification_off_and_ours_does() {
 }
 
 #[test]
-fn the_echo_is_a_version_2_document_without_secrets() {
+fn echo_is_v2_without_secrets() {
     let text = v1(|d| {
         d["device"]["backend"] = json!({
             "type": "registry",
@@ -173,7 +173,7 @@ fn the_echo_is_a_version_2_document_without_secrets() {
 }
 
 #[test]
-fn too_long_and_unreadable_documents_say_so() {
+fn oversized_and_malformed_documents_fail() {
     let long = format!("{{\"x\": \"{}\"}}", "a".repeat(1 << 20));
     assert!(matches!(parse(&long), Err(ConfigError::TooLarge { .. })));
     assert!(matches!(parse("{\"device\": "), Err(ConfigError::Json(_))));
@@ -183,7 +183,7 @@ fn too_long_and_unreadable_documents_say_so() {
 }
 
 #[test]
-fn localfs_dir_is_blobs_and_cache_in_one() {
+fn localfs_dir_holds_blobs_and_cache() {
     let config = Config::localfs(Path::new("/somewhere")).unwrap();
     config.ready_to_mount().unwrap();
     assert_eq!(config.cache.work_dir, Path::new("/somewhere"));
@@ -191,7 +191,7 @@ fn localfs_dir_is_blobs_and_cache_in_one() {
 }
 
 #[test]
-fn the_samples_are_understood_to_the_last_key() {
+fn samples_have_no_unknown_keys() {
     for name in ["nydusd-config.json", "nydusd-config.toml"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config").join(name);
         let parsed = load(&path).unwrap();
@@ -262,18 +262,18 @@ fn replace(document: &mut Value, mut place: usize, value: Value) -> bool {
 
 proptest! {
     #[test]
-    fn no_text_makes_the_parser_panic(text in "\\PC{0,200}", start in prop::sample::select(vec!["", "{", "[", "version = 2\n"])) {
+    fn arbitrary_text_never_panics(text in "\\PC{0,200}", start in prop::sample::select(vec!["", "{", "[", "version = 2\n"])) {
         let _ = parse(&format!("{start}{text}"));
     }
 
     #[test]
-    fn no_document_makes_the_parser_panic(document in documents()) {
+    fn arbitrary_document_never_panics(document in documents()) {
         let _ = parse(&document.to_string());
     }
 
     /// Replaces one value of a valid document. The result survives a round trip, or the error names a key.
     #[test]
-    fn a_wrong_value_anywhere_is_an_error_that_names_a_key_or_a_document_that_survives_its_echo(
+    fn mutated_document_round_trips_or_names_key(
         place in 1usize..40, value in documents(),
     ) {
         let mut document: Value = serde_json::from_str(GUIDE).unwrap();

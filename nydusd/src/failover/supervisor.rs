@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_comes_back_and_that_of_another_program_is_refused() {
+    fn state_round_trips_and_foreign_state_fails() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("supervisor.sock");
         let listener = UnixListener::bind(&path).unwrap();

@@ -76,7 +76,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_leave_three_bits_free_and_differ_as_doubles(mount in 1..u16::MAX, ino in 0..1_u64 << 26, layer in 0..8_u64) {
+        fn spaced_numbers_fit_xino_and_doubles(mount in 1..u16::MAX, ino in 0..1_u64 << 26, layer in 0..8_u64) {
             let number = |mount, ino| Identity::new(false, true).number(NodeId::new(MountIndex(mount), Ino(ino)));
             let double = |mount, ino| (number(mount, ino) | layer << 61) as f64;
             prop_assert!(number(u16::MAX, ino).leading_zeros() >= 3 && fits_xino(number(mount, ino)));

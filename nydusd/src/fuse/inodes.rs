@@ -54,7 +54,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_node_id_gives_back_its_parts(mount: u16, ino in 0..1u64 << INO_BITS) {
+        fn node_id_round_trips(mount: u16, ino in 0..1u64 << INO_BITS) {
             let node = NodeId::new(MountIndex(mount), Ino(ino));
             prop_assert_eq!((node.mount(), node.ino()), (MountIndex(mount), Ino(ino)));
         }

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_mapped_by_the_range_that_has_them() {
+    fn ids_map_by_range() {
         let owners = Owners::parse("0:100000:1000,1000:5:1", "0:7:1").unwrap();
         assert_eq!(owners.root(), (100_000, 7));
         assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, UNMAPPED]);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_that_name_ids_are_mapped() {
+    fn acl_and_capability_ids_are_mapped() {
         let owners = Owners::parse("0:100000:65536", "0:200000:65536").unwrap();
         let entry = |tag: u16, id: u32| [&tag.to_le_bytes()[..], &4_u16.to_le_bytes(), &id.to_le_bytes()].concat();
         let acl = |user: u32, group: u32| {
@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_gives_back_its_image_and_its_mapping(outer in 0_u32..1 << 30, size in 1_u32..1 << 30, groups: bool) {
+        fn view_name_round_trips(outer in 0_u32..1 << 30, size in 1_u32..1 << 30, groups: bool) {
             let users = format!("0:{outer}:{size},{size}:1:1");
             let owners = Owners::parse(&users, if groups { "0:1:9" } else { &users }).unwrap();
             let name = owners.name_of("17").unwrap();
@@ -199,13 +199,13 @@ mod tests {
         }
 
         #[test]
-        fn any_name_is_one_or_none(name in "\\PC{0,40}") {
+        fn arbitrary_name_never_panics(name in "\\PC{0,40}") {
             Owners::of_name(OsStr::new(&name));
         }
     }
 
     #[test]
-    fn a_name_that_the_kernel_would_not_take_is_none() {
+    fn overlong_view_name_is_rejected() {
         let many = (0..20).map(|at| format!("{at}:{at}:1")).collect::<Vec<_>>().join(",");
         assert_eq!(
             Owners::parse(&many, &many).unwrap().name_of("1").map(|name| name.len()),

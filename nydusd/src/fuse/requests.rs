@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_beyond_the_base_slots_are_inherited_and_narrowed() {
+    fn extended_slots_are_inherited_and_narrowed() {
         let requests = Arc::new(Requests::new().unwrap());
         let slots = fill(&requests, 3000);
         slots[2999].interrupted(6000);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_given_up_after_five_crashes_or_twenty_kills() {
+    fn request_fails_after_repeated_deaths() {
         for (by_fault, limit) in [(true, 5), (false, 20)] {
             let first = Requests::new().unwrap();
             first.memory.unique(1).store(2, Release);

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_signal_with_a_fatal_action_counts() {
+    fn only_fatal_signals_count() {
         let (alarm, term, kill, child) = (1 << 13, 1 << 14, 1 << 8, 1 << 16);
         // Pending, blocked, caught, tracer.
         let table: [([u32; 4], bool); 8] = [

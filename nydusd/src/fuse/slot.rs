@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_request_is_interrupted() {
+    fn interrupt_hits_only_its_request() {
         let slots = Slots::default();
         let slot = slots.add(None);
         slot.begin(6, 15, 1);

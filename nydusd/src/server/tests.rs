@@ -31,7 +31,7 @@ async fn call(daemon: &Daemon, method: &str, uri: &str, body: &str) -> (u16, Str
 }
 
 #[tokio::test]
-async fn refusals_have_the_known_statuses_and_texts() {
+async fn errors_match_upstream() {
     let daemon = daemon();
     let mount = r#"{"fs_type":"rafs","source":"/nonexistent/boot","config":"{\"device\":{\"backend\":{\"type\":\"localfs\",\"config\":{\"dir\":\"/nonexistent\"}},\"cache\":{\"type\":\"blobcache\",\"config\":{\"work_dir\":\"WORK\"}}},\"mode\":\"direct\"}"}"#;
     let dir = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ async fn refusals_have_the_known_statuses_and_texts() {
 }
 
 #[tokio::test]
-async fn answers_have_the_known_keys() {
+async fn responses_have_upstream_keys() {
     let daemon = daemon();
     let (status, body) = call(&daemon, "GET", "/api/v1/daemon", "").await;
     assert_eq!(status, 200);
@@ -129,14 +129,14 @@ async fn answers_have_the_known_keys() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_too_long_is_refused() {
+async fn oversized_body_is_rejected() {
     let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY_SIZE + 1)).await;
     assert_eq!(status, 400);
     assert!(body.contains("UNDEFINED"), "{body}");
 }
 
 #[tokio::test]
-async fn the_exit_call_asks_for_an_end_that_leaves_the_mount() {
+async fn exit_requests_shutdown() {
     let daemon = daemon();
     assert_eq!(call(&daemon, "PUT", "/api/v1/daemon/exit", "").await.0, 204);
     assert!(daemon.ending().is_cancelled());
@@ -168,7 +168,7 @@ async fn send(path: &Path, bytes: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_answered() {
+async fn stalled_clients_are_disconnected() {
     let (_dir, path, api) = served();
     let partial: [&[u8]; 4] = [
         b"",
@@ -198,7 +198,7 @@ async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_
 }
 
 #[tokio::test]
-async fn bodies_without_end_and_noise_are_refused_and_the_next_call_is_answered() {
+async fn malformed_requests_leave_server_usable() {
     let (_dir, path, _api) = served();
     let client = Client::new(&path).with_timeout(Duration::from_secs(5));
     let mut endless = b"PUT /api/v1/daemon HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999\r\n\r\n".to_vec();
@@ -214,7 +214,7 @@ async fn bodies_without_end_and_noise_are_refused_and_the_next_call_is_answered(
 }
 
 #[tokio::test]
-async fn only_a_socket_is_taken_out_of_the_way() {
+async fn bind_replaces_only_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("precious");
     std::fs::write(&path, "kept").unwrap();
@@ -227,7 +227,7 @@ async fn only_a_socket_is_taken_out_of_the_way() {
 }
 
 #[tokio::test]
-async fn a_pipe_is_no_bootstrap_and_keeps_nobody_waiting() {
+async fn fifo_bootstrap_fails_without_blocking() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -240,7 +240,7 @@ async fn a_pipe_is_no_bootstrap_and_keeps_nobody_waiting() {
 
 proptest! {
     #[test]
-    fn no_call_makes_the_reader_panic(
+    fn arbitrary_request_never_panics(
         method in prop::sample::select(vec!["GET", "PUT", "POST", "DELETE", "HEAD", "PATCH"]),
         path in prop::sample::select(vec![
             "/api/v1/daemon", "/api/v2/daemon", "/api/v1/daemon/exit", "/api/v1/mount", "/api/v1/config", "/api/v2/blobs",

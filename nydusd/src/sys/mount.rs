@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_is_found_through_symbolic_links() {
+    fn mountpoint_resolves_through_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let real = dir.path().canonicalize().unwrap();
         std::fs::create_dir_all(real.join("disk/mnt")).unwrap();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlay_on_the_mount_is_found_by_its_lower_directories() {
+    fn overlay_is_found_by_lowerdir() {
         let table = [
             ("lowerdir=/r\\040s/mnt/4", true),
             ("lowerdir=/r\\040s/snapshots/6/fs:/r\\040s/mnt/.userns/4~0-5-9", true),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_holds_what_a_kernel_with_larger_pages_may_send() {
+    fn buffer_fits_large_pages() {
         use fuse_backend_rs::abi::fuse_abi::{FUSE_MIN_READ_BUFFER, InHeader, OutHeader, WriteIn};
         assert_eq!(PAGES, usize::from(fuse_backend_rs::api::server::MAX_REQ_PAGES));
         for page in [4096, 16 << 10, 64 << 10] {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_uppermost_mount_at_a_place_with_blanks_is_found() {
+    fn topmost_mount_with_escaped_path_is_found() {
         let (path, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
         let table = format!(
             "36 35 98:0 / {escaped} rw,noatime master:1 - ext4 /dev/root rw\n\

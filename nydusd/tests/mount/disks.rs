@@ -90,7 +90,7 @@ fn failing(calls: &str, errno: &str) -> Command {
 }
 
 #[test]
-fn a_full_disk_fails_no_read_and_is_used_again_when_it_has_room() {
+fn full_disk_serves_and_recovers() {
     if !can_mount() {
         return;
     }
@@ -106,7 +106,7 @@ fn a_full_disk_fails_no_read_and_is_used_again_when_it_has_room() {
 }
 
 #[test]
-fn a_disk_that_cannot_be_read_any_more_fails_no_read() {
+fn unreadable_disk_fails_no_read() {
     if !can_mount() || !has_programs(&["mkfs.ext4"]) {
         return;
     }
@@ -126,7 +126,7 @@ fn a_disk_that_cannot_be_read_any_more_fails_no_read() {
 }
 
 #[test]
-fn writes_that_fail_fail_no_read() {
+fn failed_writes_fail_no_read() {
     if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
@@ -141,7 +141,7 @@ fn writes_that_fail_fail_no_read() {
 }
 
 #[test]
-fn what_could_not_be_synced_is_not_believed() {
+fn unsynced_chunks_are_not_trusted() {
     if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
@@ -160,7 +160,7 @@ fn what_could_not_be_synced_is_not_believed() {
 }
 
 #[test]
-fn a_disk_that_turns_read_only_in_the_middle_fails_no_read() {
+fn read_only_disk_fails_no_read() {
     if !can_mount() || !has_programs(&["mkfs.ext4", "findmnt"]) {
         return;
     }
@@ -179,7 +179,7 @@ fn a_disk_that_turns_read_only_in_the_middle_fails_no_read() {
 }
 
 #[test]
-fn a_power_cut_leaves_nothing_that_is_believed_wrongly() {
+fn power_cut_yields_no_wrong_bytes() {
     if !can_mount() || !has_programs(&["mkfs.ext4", "python3"]) {
         return;
     }
@@ -202,7 +202,7 @@ fn a_power_cut_leaves_nothing_that_is_believed_wrongly() {
 }
 
 #[test]
-fn nothing_on_the_disk_is_mapped_into_memory() {
+fn cache_files_are_not_mapped() {
     if !can_mount() {
         return;
     }
@@ -258,7 +258,7 @@ fn open(path: &Path) -> File {
 }
 
 #[test]
-fn whatever_is_done_to_the_files_of_a_running_daemon_or_between_two_gives_no_wrong_byte() {
+fn damaged_cache_yields_no_wrong_bytes() {
     if !can_mount() {
         return;
     }
@@ -288,7 +288,7 @@ fn survives(what: &str, damage: Damage) {
 }
 
 #[test]
-fn a_clock_that_jumps_by_a_day_stops_nothing() {
+fn clock_jump_fails_no_read() {
     if !can_mount() || !has_programs(&[LIBFAKETIME]) {
         return;
     }

@@ -51,7 +51,7 @@ pub(crate) fn end(sandbox: &Sandbox, holder: &HolderClient) {
 }
 
 #[test]
-fn readers_do_not_notice_that_nydusd_is_killed() {
+fn readers_survive_daemon_kills() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -93,7 +93,7 @@ fn readers_do_not_notice_that_nydusd_is_killed() {
 }
 
 #[test]
-fn a_read_that_waits_is_answered_by_the_successor() {
+fn successor_answers_pending_reads() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -124,7 +124,7 @@ fn a_read_that_waits_is_answered_by_the_successor() {
 }
 
 #[test]
-fn a_nydusd_that_is_killed_while_an_unmount_waits_for_a_lookup_is_succeeded() {
+fn kill_during_unmount_fails_over() {
     if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
@@ -156,7 +156,7 @@ fn a_nydusd_that_is_killed_while_an_unmount_waits_for_a_lookup_is_succeeded() {
 }
 
 #[test]
-fn a_holder_that_dies_is_replaced() {
+fn dead_holder_is_replaced() {
     if !can_mount() {
         return;
     }
@@ -237,7 +237,7 @@ impl Supervisor<'_> {
 }
 
 #[test]
-fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
+fn upstream_supervisor_drives_takeover() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -292,7 +292,7 @@ fn the_replaced_snapshotter_lets_one_nydusd_take_over_from_another() {
 }
 
 #[test]
-fn another_program_takes_over_if_it_can_and_else_nothing_changes() {
+fn upgrade_succeeds_or_rolls_back() {
     if !can_mount() {
         return;
     }
@@ -331,7 +331,7 @@ fn another_program_takes_over_if_it_can_and_else_nothing_changes() {
 }
 
 #[test]
-fn an_image_that_the_successor_cannot_open_gives_errors_until_it_is_mounted_again() {
+fn lost_image_fails_until_remounted() {
     if !can_mount() {
         return;
     }
@@ -356,7 +356,7 @@ fn an_image_that_the_successor_cannot_open_gives_errors_until_it_is_mounted_agai
 }
 
 #[test]
-fn a_nydusd_that_leaves_reads_unanswered_is_replaced() {
+fn hung_daemon_is_replaced() {
     if !can_mount() {
         return;
     }
@@ -380,7 +380,7 @@ fn a_nydusd_that_leaves_reads_unanswered_is_replaced() {
 }
 
 #[test]
-fn a_nydusd_that_is_stopped_before_anybody_reads_is_replaced() {
+fn stopped_idle_daemon_is_replaced() {
     if !can_mount() {
         return;
     }

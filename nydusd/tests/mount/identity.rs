@@ -34,7 +34,7 @@ impl Drop for Overlay {
 }
 
 #[test]
-fn a_handle_keeps_the_number_of_a_copy_and_never_resolves_into_another_mount() {
+fn handle_resolves_only_in_its_mount() {
     if !can_mount() {
         return;
     }
@@ -80,7 +80,7 @@ fn small_inode_numbers_fit_32_bits() {
 }
 
 #[test]
-fn an_attribute_of_an_unknown_namespace_is_unsupported() {
+fn unknown_xattr_namespace_is_unsupported() {
     if !can_mount() {
         return;
     }

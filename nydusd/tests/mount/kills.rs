@@ -34,7 +34,7 @@ fn blocked(sandbox: &Sandbox, registry: &TestRegistry) -> Vec<(ReadMethod, Child
 }
 
 #[test]
-fn a_killed_reader_dies_while_its_source_is_silent_however_it_waits() {
+fn blocked_readers_are_killable() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -55,7 +55,7 @@ fn a_killed_reader_dies_while_its_source_is_silent_however_it_waits() {
 }
 
 #[test]
-fn readers_of_a_killed_daemon_get_an_error_at_once_and_the_mount_can_go() {
+fn daemon_kill_fails_readers_promptly() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -83,7 +83,7 @@ fn readers_of_a_killed_daemon_get_an_error_at_once_and_the_mount_can_go() {
 }
 
 #[test]
-fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
+fn daemon_kill_leaves_no_bad_state() {
     if !can_mount() {
         return;
     }
@@ -132,7 +132,7 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
 }
 
 #[test]
-fn a_daemon_that_is_killed_while_it_looks_at_its_own_mount_exits() {
+fn kill_during_own_stat_exits() {
     if !can_mount() || !has_programs(&["strace"]) {
         return;
     }
@@ -144,7 +144,7 @@ fn a_daemon_that_is_killed_while_it_looks_at_its_own_mount_exits() {
 }
 
 #[test]
-fn an_image_is_unmounted_with_reads_under_way() {
+fn unmount_succeeds_with_pending_reads() {
     if !can_mount() {
         return;
     }

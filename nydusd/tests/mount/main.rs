@@ -51,7 +51,7 @@ fn mount_and_compare(bootstrap: &Path, blobs: &Path, expected: &str, known: &[&s
 }
 
 #[test]
-fn images_of_the_established_builder_show_every_attribute_and_byte() {
+fn upstream_images_match_manifests() {
     if !can_mount() {
         return;
     }
@@ -84,7 +84,7 @@ fn images_of_the_established_builder_show_every_attribute_and_byte() {
 }
 
 #[test]
-fn images_without_a_cache_are_read_in_full_and_leave_nothing() {
+fn cacheless_mount_writes_no_files() {
     if !can_mount() {
         return;
     }
@@ -103,7 +103,7 @@ fn images_without_a_cache_are_read_in_full_and_leave_nothing() {
 }
 
 #[test]
-fn merged_images_and_images_inside_their_blob_are_mounted() {
+fn merged_and_inlined_images_mount() {
     if !can_mount() {
         return;
     }
@@ -127,7 +127,7 @@ fn merged_images_and_images_inside_their_blob_are_mounted() {
 }
 
 #[test]
-fn images_of_every_kind_are_mounted() {
+fn all_image_variants_mount() {
     if !can_mount() {
         return;
     }
@@ -156,7 +156,7 @@ fn images_of_every_kind_are_mounted() {
 }
 
 #[test]
-fn the_mount_line_is_the_known_one() {
+fn mount_options_match_upstream() {
     if !can_mount() {
         return;
     }
@@ -173,7 +173,7 @@ fn the_mount_line_is_the_known_one() {
 }
 
 #[test]
-fn one_daemon_serves_many_images_and_gives_them_back() {
+fn shared_daemon_mounts_and_unmounts_images() {
     if !can_mount() {
         return;
     }
@@ -211,7 +211,7 @@ fn one_daemon_serves_many_images_and_gives_them_back() {
 }
 
 #[test]
-fn what_is_wrong_with_an_image_is_said_at_the_start() {
+fn bad_bootstrap_is_reported_at_startup() {
     if !can_mount() {
         return;
     }
@@ -264,7 +264,7 @@ fn large_files(root: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn readers_in_parallel_get_the_same_bytes_and_ask_once() {
+fn parallel_readers_share_fetches() {
     if !can_mount() {
         return;
     }
@@ -284,7 +284,7 @@ fn readers_in_parallel_get_the_same_bytes_and_ask_once() {
 }
 
 #[test]
-fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
+fn stalled_backend_blocks_only_cold_reads() {
     if !can_mount() {
         return;
     }
@@ -322,7 +322,7 @@ fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
 }
 
 #[test]
-fn the_end_comes_with_reads_under_way() {
+fn shutdown_completes_with_pending_reads() {
     if !can_mount() {
         return;
     }
@@ -348,7 +348,7 @@ fn the_end_comes_with_reads_under_way() {
 }
 
 #[test]
-fn an_unmount_by_somebody_else_ends_the_daemon() {
+fn external_unmount_stops_daemon() {
     if !can_mount() {
         return;
     }
@@ -360,7 +360,7 @@ fn an_unmount_by_somebody_else_ends_the_daemon() {
 }
 
 #[test]
-fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
+fn corrupt_chunk_is_logged_and_not_cached() {
     if !can_mount() {
         return;
     }
@@ -404,7 +404,7 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
 }
 
 #[test]
-fn a_source_that_lies_is_met_with_errors_and_believed_again_when_it_does_not() {
+fn corrupt_registry_fails_reads_until_repaired() {
     if !can_mount() {
         return;
     }
@@ -420,7 +420,7 @@ fn a_source_that_lies_is_met_with_errors_and_believed_again_when_it_does_not() {
 }
 
 #[test]
-fn a_killed_daemon_is_succeeded_by_one_with_the_same_arguments() {
+fn restart_replaces_stale_mount() {
     if !can_mount() {
         return;
     }
@@ -447,7 +447,7 @@ fn a_killed_daemon_is_succeeded_by_one_with_the_same_arguments() {
 }
 
 #[test]
-fn prefetch_fetches_everything_without_a_reader() {
+fn prefetch_fetches_everything_without_readers() {
     if !can_mount() {
         return;
     }
@@ -466,7 +466,7 @@ fn prefetch_fetches_everything_without_a_reader() {
 }
 
 #[test]
-fn help_and_version_of_the_programs_are_there() {
+fn binaries_print_version_and_errors() {
     let output = Command::new(env!("CARGO_BIN_EXE_nydusd")).arg("--version").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("nydusd Version: \tv"), "{text}");
@@ -487,7 +487,7 @@ fn help_and_version_of_the_programs_are_there() {
 }
 
 #[test]
-fn a_start_without_verification_is_warned_of() {
+fn disabled_verification_logs_warning() {
     if !can_mount() {
         return;
     }

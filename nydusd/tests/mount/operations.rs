@@ -22,7 +22,7 @@ fn holder_pid(sandbox: &Sandbox) -> Pid {
 }
 
 #[test]
-fn sigterm_is_a_pause_while_an_overlay_uses_an_image() {
+fn sigterm_fails_over_while_image_is_used() {
     if !can_mount() {
         return;
     }
@@ -43,7 +43,7 @@ fn sigterm_is_a_pause_while_an_overlay_uses_an_image() {
 }
 
 #[test]
-fn a_successor_needs_neither_log_nor_sockets_nor_cache_nor_ca_file() {
+fn successor_survives_removed_files() {
     if !can_mount() || !has_programs(&["openssl"]) {
         return;
     }
@@ -85,7 +85,7 @@ fn a_successor_needs_neither_log_nor_sockets_nor_cache_nor_ca_file() {
 }
 
 #[test]
-fn an_image_that_two_successors_cannot_open_is_tried_again_or_unmounted() {
+fn lost_image_is_retried_or_unmounted() {
     if !can_mount() {
         return;
     }
@@ -107,7 +107,7 @@ fn an_image_that_two_successors_cannot_open_is_tried_again_or_unmounted() {
 }
 
 #[test]
-fn state_is_private_under_any_umask_and_no_text_begins_a_log_line() {
+fn files_are_private_and_log_is_escaped() {
     if !can_mount() {
         return;
     }

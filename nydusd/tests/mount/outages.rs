@@ -12,7 +12,7 @@ use super::registry::{Behavior, TestRegistry};
 use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
 
 #[test]
-fn a_mount_and_its_metadata_wait_for_no_registry() {
+fn mount_and_metadata_need_no_registry() {
     if !can_mount() {
         return;
     }
@@ -41,7 +41,7 @@ fn a_mount_and_its_metadata_wait_for_no_registry() {
 }
 
 #[test]
-fn a_source_that_is_down_at_the_start_serves_those_who_wait_when_it_comes_up() {
+fn reads_wait_for_registry_to_start() {
     if !can_mount() {
         return;
     }
@@ -60,7 +60,7 @@ fn a_source_that_is_down_at_the_start_serves_those_who_wait_when_it_comes_up() {
 }
 
 #[test]
-fn an_outage_longer_than_the_deadline_is_an_error_then_and_forgotten_afterwards() {
+fn long_outage_fails_reads_then_recovers() {
     if !can_mount() {
         return;
     }
@@ -97,7 +97,7 @@ fn an_outage_longer_than_the_deadline_is_an_error_then_and_forgotten_afterwards(
 }
 
 #[test]
-fn a_cold_read_waits_for_its_deadline_to_the_end_and_no_longer_and_then_it_is_eio() {
+fn cold_read_fails_at_deadline() {
     if !can_mount() {
         return;
     }
@@ -131,7 +131,7 @@ fn a_cold_read_waits_for_its_deadline_to_the_end_and_no_longer_and_then_it_is_ei
 }
 
 #[test]
-fn a_source_that_goes_and_comes_in_the_middle_of_reads_fails_none_of_them() {
+fn flapping_registry_fails_no_read() {
     if !can_mount() {
         return;
     }

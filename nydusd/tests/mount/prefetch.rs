@@ -14,7 +14,7 @@ fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
 }
 
 #[test]
-fn the_next_start_finds_on_its_way_what_the_last_one_read() {
+fn second_start_prefetches_profile() {
     if !can_mount() {
         return;
     }
@@ -52,7 +52,7 @@ fn the_next_start_finds_on_its_way_what_the_last_one_read() {
 }
 
 #[test]
-fn the_first_start_finds_on_its_way_what_the_image_names() {
+fn first_start_prefetches_image_table() {
     if !can_mount() {
         return;
     }
@@ -76,7 +76,7 @@ fn the_first_start_finds_on_its_way_what_the_image_names() {
 }
 
 #[test]
-fn a_table_that_names_the_root_fetches_whole_blobs_only_where_prefetch_is_enabled() {
+fn root_prefetch_table_needs_enabled_prefetch() {
     if !can_mount() {
         return;
     }
@@ -96,7 +96,7 @@ fn a_table_that_names_the_root_fetches_whole_blobs_only_where_prefetch_is_enable
 }
 
 #[test]
-fn a_mount_connects_in_the_background_and_a_lying_profile_costs_nothing() {
+fn warm_up_runs_and_bad_profile_is_ignored() {
     if !can_mount() {
         return;
     }

@@ -48,7 +48,7 @@ fn ends_by(mut reader: Child, signal: Signal) {
 }
 
 #[test]
-fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
+fn only_fatal_signal_ends_read() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -73,7 +73,7 @@ fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
 }
 
 #[test]
-fn a_fetch_outlives_its_reader() {
+fn fetch_outlives_its_reader() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
@@ -89,7 +89,7 @@ fn a_fetch_outlives_its_reader() {
 }
 
 #[test]
-fn a_reader_outside_the_pid_namespace_can_be_killed_and_finishes_its_faults() {
+fn reader_outside_pid_namespace_is_killable() {
     if !can_mount() || !has_programs(&["python3", "unshare"]) {
         return;
     }
@@ -104,7 +104,7 @@ fn a_reader_outside_the_pid_namespace_can_be_killed_and_finishes_its_faults() {
 }
 
 #[test]
-fn a_reader_under_a_timer_fails_at_the_deadline() {
+fn reader_with_timer_fails_at_deadline() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }

@@ -39,7 +39,7 @@ fn assert_tree(image: &Path) {
 }
 
 #[test]
-fn thousands_of_waiting_reads_stall_no_other_and_outlive_nydusd() {
+fn parked_reads_block_nothing_and_survive_failover() {
     if !can_mount() {
         return;
     }
@@ -73,7 +73,7 @@ fn thousands_of_waiting_reads_stall_no_other_and_outlive_nydusd() {
 
 #[test]
 #[ignore = "needs SHOAL_RELEASED, a nydusd of layout 1: make test-all builds it"]
-fn an_upgrade_from_layout_1_and_its_rollback_lose_no_request() {
+fn layout_1_upgrade_and_rollback_lose_no_request() {
     let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
     if !can_mount() || !has_programs(&[&released]) {
         return;
@@ -112,7 +112,7 @@ fn an_upgrade_from_layout_1_and_its_rollback_lose_no_request() {
 }
 
 #[test]
-fn waiting_threads_take_little_memory_and_give_it_back() {
+fn blocked_threads_use_little_memory() {
     if !can_mount() {
         return;
     }

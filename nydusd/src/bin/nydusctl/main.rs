@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_the_known_one() {
+    fn upstream_command_lines_parse() {
         Cli::command().debug_assert();
         for line in [
             "nydusctl -S /s info",

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_lists_problems_and_accepts_a_daemon_that_reports_none() {
+    fn status_lists_optional_problems() {
         let released = r#"{"peer":"p","address":"a","zone":"","standing":"joining","members":0,"stored_bytes":0,
             "registry_bytes":0,"peer_bytes":0,"sent_bytes":0,"egress_ratio":null,"quarantines":0"#;
         let printed = |rest: &str| status(Some(&parse(format!("{released}{rest}").as_bytes()).unwrap()));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn forget_says_how_many_nodes_it_reaches() {
+    fn forget_reports_reached_nodes() {
         let printed = |reachable| forget_summary("d", Some(Delivery { reachable, members: 3 }));
         assert!(printed(3).contains("on 3 of 3 nodes") && !printed(3).contains("others"));
         assert!(printed(1).contains("on 1 of 3 nodes") && printed(1).contains("others"));

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_wait_comes_first_and_what_nobody_waited_for_is_left_out() {
+    fn table_sorts_waits_and_omits_zeros() {
         let totals =
             json!({"reads": 3, "waited": 2000.0, "for": {"disk": 0.0, "queue": 500.0, "transfer": 1500.0}, "lost": 0});
         let expected = "3 reads waited, 2.00 s in all\n  transfer       1.50 s   75 %\n  queue          0.50 s   25 %";

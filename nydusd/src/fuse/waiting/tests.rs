@@ -47,7 +47,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_flood_leaves_threads_for_other_files_images_and_local_reads() {
+fn flood_leaves_threads_for_other_reads() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.flood(1, std::iter::repeat_n(1, 1000)).len(), MAX_PER_FILE);
     assert_eq!(fixture.enter(1, 1, true).1, Admission::Fetch);
@@ -59,7 +59,7 @@ fn a_flood_leaves_threads_for_other_files_images_and_local_reads() {
 }
 
 #[test]
-fn parked_reads_follow_in_order_and_expire_only_without_progress() {
+fn parked_reads_expire_only_without_progress() {
     let mut fixture = Fixture::new();
     let first = fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + 10));
     for (at, read) in first[..3].iter().enumerate() {
@@ -72,7 +72,7 @@ fn parked_reads_follow_in_order_and_expire_only_without_progress() {
 }
 
 #[test]
-fn a_signal_ends_a_read_only_if_the_reader_dies_or_cannot_be_seen() {
+fn signal_ends_dying_or_invisible_reader() {
     let mut fixture = Fixture::new();
     let (read, _) = fixture.enter(1, 1, false);
     assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, Some(true)), []);
@@ -86,7 +86,7 @@ fn a_signal_ends_a_read_only_if_the_reader_dies_or_cannot_be_seen() {
 }
 
 #[test]
-fn the_third_request_of_a_signalled_reader_fails_at_once() {
+fn signalled_reader_third_request_is_refused() {
     for (signalled, third) in [(true, Admission::Refused), (false, Admission::Fetch)] {
         let mut fixture = Fixture::new();
         for _ in 0..2 {
@@ -102,7 +102,7 @@ fn the_third_request_of_a_signalled_reader_fails_at_once() {
 }
 
 #[test]
-fn the_deadline_counts_from_the_first_request_for_a_chunk() {
+fn deadline_counts_from_first_request() {
     let mut fixture = Fixture::new();
     for _ in 0..2 {
         let (read, _) = fixture.enter(1, 1, false);
@@ -115,7 +115,7 @@ fn the_deadline_counts_from_the_first_request_for_a_chunk() {
 }
 
 #[test]
-fn surplus_read_ahead_is_shed_but_not_the_last_request_of_a_thread() {
+fn surplus_read_ahead_is_shed() {
     let mut fixture = Fixture::new();
     fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + MAX_PARKED + 2));
     let mut ended = fixture.after(Duration::ZERO, None);
