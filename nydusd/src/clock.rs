@@ -54,10 +54,7 @@ impl Timestamp {
     /// For the API's mount time: `2026-07-20 10:00:00.5 +00:00:00`.
     pub(crate) fn api(self) -> String {
         let digits = format!("{:09}", self.nanos);
-        let digits = match digits.trim_end_matches('0') {
-            "" => "0".to_owned(),
-            some => some.to_owned(),
-        };
+        let digits = if self.nanos == 0 { "0" } else { digits.trim_end_matches('0') };
         format!("{} {}.{digits} +00:00:00", self.date(), self.time())
     }
 
@@ -92,40 +89,16 @@ mod tests {
 
     #[test]
     fn timestamps_match_formats() {
-        for (seconds, nanos, log, api, http) in [
-            (
-                0,
-                0,
-                "1970-01-01 00:00:00.000000 +00:00",
-                "1970-01-01 00:00:00.0 +00:00:00",
-                "Thu, 01 Jan 1970 00:00:00 GMT",
-            ),
-            (
-                784_111_777,
-                500_000_000,
-                "1994-11-06 08:49:37.500000 +00:00",
-                "1994-11-06 08:49:37.5 +00:00:00",
-                "Sun, 06 Nov 1994 08:49:37 GMT",
-            ),
-            (
-                1_709_164_800,
-                1,
-                "2024-02-29 00:00:00.000000 +00:00",
-                "2024-02-29 00:00:00.000000001 +00:00:00",
-                "Thu, 29 Feb 2024 00:00:00 GMT",
-            ),
-            (
-                1_735_689_599,
-                0,
-                "2024-12-31 23:59:59.000000 +00:00",
-                "2024-12-31 23:59:59.0 +00:00:00",
-                "Tue, 31 Dec 2024 23:59:59 GMT",
-            ),
+        for (seconds, nanos, time, micros, fraction, http) in [
+            (0, 0, "1970-01-01 00:00:00", "000000", "0", "Thu, 01 Jan 1970 00:00:00 GMT"),
+            (784_111_777, 500_000_000, "1994-11-06 08:49:37", "500000", "5", "Sun, 06 Nov 1994 08:49:37 GMT"),
+            (1_709_164_800, 1, "2024-02-29 00:00:00", "000000", "000000001", "Thu, 29 Feb 2024 00:00:00 GMT"),
+            (1_735_689_599, 0, "2024-12-31 23:59:59", "000000", "0", "Tue, 31 Dec 2024 23:59:59 GMT"),
         ] {
-            let moment = Timestamp::from(UNIX_EPOCH + Duration::new(seconds, nanos));
-            assert_eq!(moment.log().to_string(), log);
-            assert_eq!(moment.api().to_string(), api);
-            assert_eq!(moment.http().to_string(), http);
+            let timestamp = Timestamp::from(UNIX_EPOCH + Duration::new(seconds, nanos));
+            assert_eq!(timestamp.log(), format!("{time}.{micros} +00:00"));
+            assert_eq!(timestamp.api(), format!("{time}.{fraction} +00:00:00"));
+            assert_eq!(timestamp.http(), http);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the configuration enables them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -50,9 +50,9 @@ pub struct FsCounters {
     sizes: [AtomicU64; 8],
     latencies: [AtomicU64; 8],
     opens: AtomicU64,
-    count_files: AtomicBool,
-    record_pattern: AtomicBool,
-    record_latest: AtomicBool,
+    count_files: bool,
+    record_pattern: bool,
+    record_latest: bool,
     files: Mutex<BTreeMap<u64, FileMetrics>>,
     pattern: Mutex<BTreeMap<u64, AccessPattern>>,
     latest: Mutex<BTreeSet<u64>>,
@@ -61,12 +61,7 @@ pub struct FsCounters {
 impl FsCounters {
     /// Creates counters with the configuration's per-file options.
     pub fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
-        Self {
-            count_files: AtomicBool::new(count_files),
-            record_pattern: AtomicBool::new(record_pattern),
-            record_latest: AtomicBool::new(record_latest),
-            ..Self::default()
-        }
+        Self { count_files, record_pattern, record_latest, ..Self::default() }
     }
 
     /// Counts one call.
@@ -83,7 +78,7 @@ impl FsCounters {
         if ok && op == Op::Release {
             let _ = self.opens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |opens| opens.checked_sub(1));
         }
-        if self.count_files.load(Ordering::Relaxed) {
+        if self.count_files {
             self.file(ino, |file| {
                 file.total_fops += 1;
                 file.fop_hits[index] += 1;
@@ -99,13 +94,13 @@ impl FsCounters {
         self.sizes[size].fetch_add(1, Ordering::Relaxed);
         let latency = LATENCY_BOUNDS.partition_point(|&bound| bound < micros(took));
         self.latencies[latency].fetch_add(1, Ordering::Relaxed);
-        if self.count_files.load(Ordering::Relaxed) {
+        if self.count_files {
             self.file(ino, |file| {
                 file.data_read += bytes;
                 file.block_count_read[size] += 1;
             });
         }
-        if self.record_pattern.load(Ordering::Relaxed) {
+        if self.record_pattern {
             let mut pattern = self.pattern.lock().unwrap_or_else(PoisonError::into_inner);
             let entry = pattern.entry(ino.0).or_insert_with(|| {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -118,7 +113,7 @@ impl FsCounters {
             });
             entry.nr_read += 1;
         }
-        if self.record_latest.load(Ordering::Relaxed) {
+        if self.record_latest {
             self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(ino.0);
         }
     }
@@ -131,9 +126,9 @@ impl FsCounters {
     /// Returns the counters under the name `id`.
     pub fn snapshot(&self, id: &str) -> FsMetrics {
         FsMetrics {
-            files_account_enabled: self.count_files.load(Ordering::Relaxed),
-            access_pattern_enabled: self.record_pattern.load(Ordering::Relaxed),
-            record_latest_read_files_enabled: self.record_latest.load(Ordering::Relaxed),
+            files_account_enabled: self.count_files,
+            access_pattern_enabled: self.record_pattern,
+            record_latest_read_files_enabled: self.record_latest,
             measure_latency: true,
             id: id.to_owned(),
             nr_opens: self.opens.load(Ordering::Relaxed),
@@ -148,8 +143,7 @@ impl FsCounters {
 
     /// Returns the counters per inode; `None` if they are disabled.
     pub fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
-        let kept = self.count_files.load(Ordering::Relaxed);
-        kept.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        self.count_files.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
     /// Returns the first accesses, earliest first.
@@ -162,19 +156,9 @@ impl FsCounters {
     /// Returns the inodes read since the last call as ranges: `[first, last]`, or `[only]`.
     pub fn take_latest(&self) -> Vec<Vec<u64>> {
         let inodes = std::mem::take(&mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut ranges: Vec<Vec<u64>> = Vec::new();
-        for ino in inodes {
-            match ranges.last_mut().map(Vec::as_mut_slice) {
-                Some([only]) if *only + 1 == ino => {
-                    let only = *only;
-                    ranges.pop();
-                    ranges.push(vec![only, ino]);
-                }
-                Some([_, last]) if *last + 1 == ino => *last = ino,
-                _ => ranges.push(vec![ino]),
-            }
-        }
-        ranges
+        let inodes = Vec::from_iter(inodes);
+        let runs = inodes.chunk_by(|a, b| a + 1 == *b);
+        runs.map(|run| if let [first, .., last] = *run { vec![first, last] } else { run.to_vec() }).collect()
     }
 }
 

@@ -83,9 +83,7 @@ enum Reply {
 
 impl Reply {
     fn json<T: Serialize>(value: &T) -> Result<Self, ApiError> {
-        serde_json::to_vec(value)
-            .map(Self::Json)
-            .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Serialize({error})")))
+        serde_json::to_vec(value).map(Self::Json).map_err(|error| ApiError::internal(format!("Serialize({error})")))
     }
 }
 
@@ -103,6 +101,10 @@ impl ApiError {
 
     fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
     /// The error of a mount, remount or unmount.
@@ -254,20 +256,13 @@ fn query(text: &str) -> BTreeMap<String, String> {
         let mut at = 0;
         while let Some(&byte) = bytes.get(at) {
             let digits = bytes.get(at + 1..at + 3).and_then(|digits| std::str::from_utf8(digits).ok());
-            match (byte, digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())) {
-                (b'%', Some(value)) => {
-                    out.push(value);
-                    at += 3;
-                }
-                (b'+', _) => {
-                    out.push(b' ');
-                    at += 1;
-                }
-                _ => {
-                    out.push(byte);
-                    at += 1;
-                }
-            }
+            let (decoded, length) = match (byte, digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())) {
+                (b'%', Some(value)) => (value, 3),
+                (b'+', _) => (b' ', 1),
+                _ => (byte, 1),
+            };
+            out.push(decoded);
+            at += length;
         }
         String::from_utf8_lossy(&out).into_owned()
     };
@@ -282,16 +277,9 @@ fn query(text: &str) -> BTreeMap<String, String> {
 
 async fn handle(State(daemon): State<Daemon>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let result = match read_body(body).await {
-        Ok(body) => {
-            let query = query(parts.uri.query().unwrap_or_default());
-            match Call::parse(&parts.method, parts.uri.path(), &query, &body) {
-                Ok(call) => execute(daemon, call).await,
-                Err(error) => Err(error),
-            }
-        }
-        Err(error) => Err(error),
-    };
+    let query = query(parts.uri.query().unwrap_or_default());
+    let call = read_body(body).await.and_then(|body| Call::parse(&parts.method, parts.uri.path(), &query, &body));
+    let result = async { execute(daemon, call?).await }.await;
     if let Err(error) = &result {
         tracing::debug!(method = %parts.method, uri = %parts.uri, status = error.status.as_u16(),
             message = error.message, "API call refused");
@@ -328,7 +316,7 @@ async fn blocking<T: Send + 'static>(
         let text = format!("Busy(\"still in progress after {} s: retry\")", OPERATION_TIMEOUT.as_secs());
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;
-    joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))
+    joined.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))
 }
 
 async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
@@ -342,7 +330,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         Call::SetLogLevel(level) => daemon
             .set_log_level(&level)
             .map(no_content)
-            .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)")),
+            .map_err(|_| ApiError::internal("Configure(ResponsePayloadType)")),
         Call::Start => event("Configure", blocking(&daemon, Daemon::start).await?),
         Call::Exit => {
             daemon.end(Ending::Leave);
@@ -368,8 +356,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         }
         Call::Trace => {
             let report = tokio::task::spawn_blocking(|| Reply::json(&TRACE.report())).await;
-            report
-                .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))?
+            report.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))?
         }
         Call::Inflight => match daemon.inflight() {
             none if none.is_empty() => Ok(Reply::NoContent),

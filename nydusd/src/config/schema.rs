@@ -20,17 +20,12 @@ pub(super) struct V1 {
     pub(super) latest_read_files: bool,
     #[serde(default = "one_mebibyte")]
     pub(super) amplify_io: u64,
-    #[serde(default)]
     pub(super) fs_prefetch: Option<V1Prefetch>,
-    #[serde(default)]
     pub(super) read_deadline: Option<u64>,
-    #[serde(default)]
     pub(super) startup_prefetch: Option<bool>,
     pub(super) small_inode_numbers: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
-    #[serde(default)]
     pub(super) warmup: Option<Value>,
-    #[serde(default)]
     pub(super) id_mapping: Option<Value>,
 }
 
@@ -53,16 +48,13 @@ pub(super) struct V1Backend {
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct V1Cache {
-    #[serde(default, rename = "type")]
+    #[serde(rename = "type")]
     pub(super) kind: String,
-    #[serde(default)]
     pub(super) compressed: bool,
-    #[serde(default)]
     pub(super) validate: bool,
-    #[serde(default)]
     pub(super) skip_verification: bool,
-    #[serde(default)]
     pub(super) config: Option<FileCache>,
 }
 
@@ -88,15 +80,11 @@ pub(super) struct V2 {
     pub(super) version: u32,
     #[serde(default)]
     pub(super) id: String,
-    #[serde(default)]
     pub(super) backend: Option<V2Backend>,
     #[serde(default)]
     pub(super) external_backends: Vec<Value>,
-    #[serde(default)]
     pub(super) cache: Option<V2Cache>,
-    #[serde(default)]
     pub(super) rafs: Option<V2Rafs>,
-    #[serde(default)]
     pub(super) overlay: Option<Value>,
 }
 
@@ -109,20 +97,15 @@ pub(super) struct V2Backend {
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct V2Cache {
-    #[serde(default, rename = "type")]
+    #[serde(rename = "type")]
     pub(super) kind: String,
-    #[serde(default)]
     pub(super) compressed: bool,
-    #[serde(default)]
     pub(super) validate: bool,
-    #[serde(default)]
     pub(super) skip_verification: bool,
-    #[serde(default)]
     pub(super) prefetch: Option<V2Prefetch>,
-    #[serde(default)]
     pub(super) filecache: Option<FileCache>,
-    #[serde(default)]
     pub(super) fscache: Option<Value>,
 }
 

@@ -78,24 +78,22 @@ impl Template {
         }
     }
 
-    /// Sets a key of the backend's table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
-    pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
+    fn backend_table_mut(&mut self) -> &mut Map<String, Value> {
         let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
+        match self.dialect {
             Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
             Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
-        };
-        table.insert(key.to_owned(), value.into());
+        }
+    }
+
+    /// Sets a key of the backend's table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
+    pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
+        self.backend_table_mut().insert(key.to_owned(), value.into());
     }
 
     /// Removes a key from the backend's table.
     pub fn remove_backend(&mut self, key: &str) {
-        let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
-            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
-        };
-        table.remove(key);
+        self.backend_table_mut().remove(key);
     }
 
     /// Sets the instance id.
@@ -135,12 +133,7 @@ impl Template {
     /// Sets a header on every mirror, or with `only_present` on those that already have it. The snapshotter sets `X-Dragonfly-Registry` per
     /// image: a fixed value would send all images to one registry.
     pub fn set_mirror_header(&mut self, name: &str, value: &str, only_present: bool) {
-        let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
-            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
-        };
-        let Some(mirrors) = table.get_mut("mirrors").and_then(Value::as_array_mut) else {
+        let Some(mirrors) = self.backend_table_mut().get_mut("mirrors").and_then(Value::as_array_mut) else {
             return;
         };
         for mirror in mirrors {

@@ -211,29 +211,9 @@ fn documents() -> impl Strategy<Value = Value> {
             .prop_map(Value::from),
         "\\PC{0,8}".prop_map(Value::from),
     ];
-    let names = prop::sample::select(vec![
-        "device",
-        "version",
-        "mode",
-        "backend",
-        "type",
-        "config",
-        "cache",
-        "work_dir",
-        "filecache",
-        "rafs",
-        "fs_prefetch",
-        "prefetch",
-        "enable",
-        "mirrors",
-        "host",
-        "proxy",
-        "localfs",
-        "registry",
-        "dir",
-        "read_deadline",
-        "x",
-    ]);
+    let names = "device version mode backend type config cache work_dir filecache rafs \
+                 fs_prefetch prefetch enable mirrors host proxy localfs registry dir read_deadline x";
+    let names = prop::sample::select(names.split(' ').collect::<Vec<_>>());
     leaf.prop_recursive(6, 64, 6, move |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),

@@ -100,6 +100,16 @@ impl Filesystem {
         let table = self.namespace.table();
         if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
     }
+
+    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
+    /// file. A shared mount returns `shared` instead.
+    fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
+        match (instance.xattrs(), self.mode) {
+            (true, _) => Ok(()),
+            (false, Mode::Single) => Err(FsError::NotSupported),
+            (false, Mode::Shared) => Err(shared),
+        }
+    }
 }
 
 impl FileSystem for Filesystem {
@@ -449,17 +459,5 @@ impl FileSystem for Filesystem {
 
     fn removexattr(&self, _ctx: &Context, _node: u64, _name: &CStr) -> io::Result<()> {
         Err(FsError::ReadOnly.into())
-    }
-}
-
-impl Filesystem {
-    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
-    /// file. A shared mount returns `shared` instead.
-    fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
-        match (instance.xattrs(), self.mode) {
-            (true, _) => Ok(()),
-            (false, Mode::Single) => Err(FsError::NotSupported),
-            (false, Mode::Shared) => Err(shared),
-        }
     }
 }

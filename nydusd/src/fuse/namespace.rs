@@ -282,10 +282,7 @@ impl Namespace {
 
     /// Saves the current table again, after a change of the state that is saved with it.
     pub(crate) fn save(&self) {
-        let pending = self.pending_invalidations();
-        if let Some(recorder) = self.0.recorder.get() {
-            (recorder.0)(&self.table(), &pending);
-        }
+        self.mark_invalidated(&[]);
     }
 
     /// Returns the names that may be stale in the kernel's cache.

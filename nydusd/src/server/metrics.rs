@@ -55,7 +55,7 @@ pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
 
 pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "Profile", id)?;
-    let failed = |error: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Profile({error:?})"));
+    let failed = |error: String| ApiError::internal(format!("Profile({error:?})"));
     let listed = tokio::task::spawn_blocking(move || instance.image().profiled_files()).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
     Reply::json(&files)
@@ -121,7 +121,7 @@ pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError
 pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, ApiError> {
     let Some(instance) = daemon.namespace().get(mountpoint) else {
         let message = "BackendInfo(MountFilesystem(Other(\"object or filesystem doesn't exist\")))";
-        return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message));
+        return Err(ApiError::internal(message));
     };
     let bootstrap = instance.bootstrap();
     let is_v6 = bootstrap.version() == 6;
@@ -157,8 +157,7 @@ pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, Api
 }
 
 pub(super) fn config(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
-    let values = daemon.dynamic(id);
-    Reply::json(&values)
+    Reply::json(&daemon.dynamic(id))
 }
 
 pub(super) fn set_config(
@@ -166,6 +165,6 @@ pub(super) fn set_config(
     id: Option<&str>,
     values: &BTreeMap<String, String>,
 ) -> Result<Reply, ApiError> {
-    let refused = || ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "Configure(ResponsePayloadType)");
+    let refused = || ApiError::internal("Configure(ResponsePayloadType)");
     if daemon.set_dynamic(id, values) { Ok(Reply::NoContent) } else { Err(refused()) }
 }

@@ -6,27 +6,17 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::needs::{self, Need};
 use nydusd::api::Client;
 use serde_json::{Value, json};
 
 pub(crate) fn can_mount() -> bool {
-    able(nix::unistd::geteuid().is_root() && Path::new("/dev/fuse").exists(), "root and /dev/fuse")
+    needs::met(&[Need::Root, Need::Fuse])
 }
 
-/// Returns whether all `programs` are installed.
+/// Returns whether all `programs`, given by name or absolute path, are installed.
 pub(crate) fn has_programs(programs: &[&str]) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
-    programs.iter().all(|program| able(dirs.iter().any(|dir| dir.join(program).exists()), program))
-}
-
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
-fn able(able: bool, need: &str) -> bool {
-    if !able {
-        assert!(std::env::var_os("CI").is_none(), "this test needs {need}, and in CI nothing may be skipped");
-        println!("skipped: needs {need}");
-    }
-    able
+    programs.iter().find(|name| needs::program(name).is_none()).inspect(|name| needs::skip(name)).is_none()
 }
 
 /// Half the default read deadline: an operation that takes less has not waited for an unresponsive backend.
@@ -83,8 +73,12 @@ impl Sandbox {
     /// Starts a daemon with the extra arguments `more`, and waits for its API.
     pub(crate) fn start(&self, more: &[&str]) -> Daemon<'_> {
         let daemon = self.spawn(more);
-        wait_for("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok());
+        self.wait_for_api();
         daemon
+    }
+
+    pub(crate) fn wait_for_api(&self) {
+        wait_for("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok());
     }
 
     pub(crate) fn spawn(&self, more: &[&str]) -> Daemon<'_> {
@@ -94,17 +88,7 @@ impl Sandbox {
     /// Returns a command for a daemon whose FUSE replies (`writev`) are each delayed by a second.
     pub(crate) fn slow_replies(&self) -> Command {
         let mut command = Command::new("strace");
-        command.args([
-            "-D",
-            "-f",
-            "-qqq",
-            "-P",
-            "/dev/fuse",
-            "-e",
-            "trace=write,writev",
-            "-e",
-            "inject=writev:delay_enter=1s",
-        ]);
+        command.args("-D -f -qqq -P /dev/fuse -e trace=write,writev -e inject=writev:delay_enter=1s".split(' '));
         command.arg("-o").arg(self.path("calls")).arg(env!("CARGO_BIN_EXE_nydusd"));
         command
     }
@@ -141,7 +125,7 @@ impl Sandbox {
         std::fs::write(self.path("config.json"), config.to_string()).unwrap();
         let (bootstrap, config) = (bootstrap.to_str().unwrap(), self.path("config.json"));
         let daemon = self.spawn_as(command, &["--bootstrap", bootstrap, "--config", config.to_str().unwrap()]);
-        wait_for("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok());
+        self.wait_for_api();
         daemon
     }
 }

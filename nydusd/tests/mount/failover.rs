@@ -17,14 +17,22 @@ use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::reader;
 use super::registry::{Behavior, TestRegistry};
-use super::{DIR_BUILD_DIFFS, block_on};
+use super::{DIR_BUILD_DIFFS, assert_tree, block_on};
 
 pub(crate) fn start_with_holder<'a>(sandbox: &'a Sandbox, more: &[&str]) -> Daemon<'a> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
     command.env(VARIABLE, ON);
     let daemon = sandbox.spawn_as(command, more);
-    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
+    sandbox.wait_for_api();
     daemon
+}
+
+/// Starts a daemon with a holder, and with `v6-none` on its command line.
+fn start_single(sandbox: &Sandbox) -> Daemon<'_> {
+    let bootstrap = file("v6-none", "bootstrap");
+    let config = sandbox.path("config.json");
+    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
+    start_with_holder(sandbox, &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()])
 }
 
 /// Mounts the image `v6-none`.
@@ -59,11 +67,8 @@ fn readers_survive_daemon_kills() {
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.config(registry.backend()).to_string();
-    let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
-    for name in ["/1", "/deep/er"] {
-        block_on(first.client().mount(name, &request)).unwrap();
-    }
+    let config = sandbox.config(registry.backend());
+    ["/1", "/deep/er"].iter().for_each(|name| mount(&first, name, &config));
     let (ended, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
     let expected = manifest("manifest-base.jsonl");
     std::thread::scope(|scope| {
@@ -132,13 +137,10 @@ fn kill_during_unmount_fails_over() {
     let mut command = sandbox.slow_replies();
     command.env(VARIABLE, ON);
     let mut first = sandbox.spawn_as(command, &[]);
-    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
+    sandbox.wait_for_api();
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
-    let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
-    for name in ["/1", "/2"] {
-        block_on(first.client().mount(name, &request)).unwrap();
-    }
+    let config = sandbox.localfs(&file("v6-none", "blobs"));
+    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
     assert!(sandbox.mnt().join("2").is_dir());
     let mut lookup = Command::new("test").arg("-d").arg(sandbox.mnt().join("1")).spawn().unwrap();
     wait_for("the reply to the lookup", || {
@@ -161,13 +163,7 @@ fn dead_holder_is_replaced() {
         return;
     }
     let sandbox = Sandbox::new();
-    let bootstrap = file("v6-none", "bootstrap");
-    let config = sandbox.path("config.json");
-    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = start_with_holder(
-        &sandbox,
-        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
-    );
+    let mut first = start_single(&sandbox);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     let process = || {
         let own = first.pid().to_string();
@@ -281,10 +277,7 @@ fn upstream_supervisor_drives_takeover() {
     }
     registry.set(Behavior::Serve);
     assert!(waiting.wait().unwrap().success());
-    assert_eq!(
-        differences(&describe(&sandbox.mnt().join("1")), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS),
-        [""; 0]
-    );
+    assert_tree(&sandbox.mnt().join("1"));
     kill(Pid::from_raw(old.id().cast_signed()), Signal::SIGTERM).unwrap();
     old.wait().unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
@@ -297,13 +290,7 @@ fn upgrade_succeeds_or_rolls_back() {
         return;
     }
     let sandbox = Sandbox::new();
-    let bootstrap = file("v6-none", "bootstrap");
-    let config = sandbox.path("config.json");
-    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = start_with_holder(
-        &sandbox,
-        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
-    );
+    let mut first = start_single(&sandbox);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     let before = holder.status().unwrap();
     for other in ["/bin/true", "/nonexistent"] {
@@ -366,8 +353,7 @@ fn hung_daemon_is_replaced() {
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     let mut config = sandbox.config(registry.backend());
     config["read_deadline"] = 5.into();
-    let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config.to_string());
-    block_on(first.client().mount("/1", &request)).unwrap();
+    mount(&first, "/1", &config);
     registry.set(Behavior::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
     wait_for("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty());
@@ -385,13 +371,7 @@ fn stopped_idle_daemon_is_replaced() {
         return;
     }
     let sandbox = Sandbox::new();
-    let bootstrap = file("v6-none", "bootstrap");
-    let config = sandbox.path("config.json");
-    std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    let mut first = start_with_holder(
-        &sandbox,
-        &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()],
-    );
+    let mut first = start_single(&sandbox);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     first.signal(Signal::SIGSTOP);
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);

@@ -128,21 +128,7 @@ pub(crate) fn differences(
             found.push(format!("{text}: only in the {}", if got.contains_key(path) { "mount" } else { "manifest" }));
             continue;
         };
-        for key in [
-            "type",
-            "mode",
-            "uid",
-            "gid",
-            "mtime",
-            "mtime_nsec",
-            "nlink",
-            "size",
-            "sha256",
-            "target_hex",
-            "rdev",
-            "xattrs",
-            "ino_group",
-        ] {
+        for key in "type mode uid gid mtime mtime_nsec nlink size sha256 target_hex rdev xattrs ino_group".split(' ') {
             let excused = known.iter().any(|known| *known == key || *known == format!("{key}:{text}"));
             if got.get(key) != expected.get(key) && !excused {
                 found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), expected.get(key)));

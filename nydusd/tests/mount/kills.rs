@@ -9,10 +9,10 @@ use nix::sys::signal::Signal;
 use nydusd::api::MountRequest;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs, wait_for};
-use super::fixture::{describe, differences, file, manifest};
+use super::fixture::file;
 use super::readers::{ReadMethod, reader};
 use super::registry::{Behavior, TestRegistry};
-use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
+use super::{assert_tree, block_on, start_with_registry};
 
 /// Starts a reader of each kind on its own cold file, and waits until all block.
 fn blocked(sandbox: &Sandbox, registry: &TestRegistry) -> Vec<(ReadMethod, Child)> {
@@ -50,8 +50,7 @@ fn blocked_readers_are_killable() {
     }
     // The killed readers leave no chunks claimed.
     registry.set(Behavior::Serve);
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
@@ -123,8 +122,7 @@ fn daemon_kill_leaves_no_bad_state() {
         // The next daemon detaches the stale mount.
     }
     let mut daemon = sandbox.start(&arguments);
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
     daemon.signal(Signal::SIGTERM);
     assert_eq!(daemon.wait().code(), Some(0));
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();

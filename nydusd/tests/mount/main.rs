@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
-use fixture::{describe, differences, file, fixtures, manifest};
+use fixture::{describe, differences, file, manifest};
 use nix::sys::signal::Signal;
 use nydusd::api::MountRequest;
 use nydusd::api::types::DaemonState;
@@ -38,6 +38,12 @@ const TAR_BUILD_DIFFS: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mti
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+/// Asserts that `root` has the contents of a directory build of `base`.
+#[track_caller]
+fn assert_tree(root: &Path) {
+    assert_eq!(differences(&describe(root), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), [""; 0]);
 }
 
 /// Mounts an image from the command line and returns its differences from a manifest.
@@ -55,17 +61,8 @@ fn upstream_images_match_manifests() {
     if !can_mount() {
         return;
     }
-    for variant in [
-        "v6-zstd",
-        "v6-lz4_block",
-        "v6-none",
-        "v6-prefetch",
-        "v6-toc",
-        "v5-lz4_block",
-        "v5-zstd",
-        "v5-prefetch",
-        "v5-aligned",
-    ] {
+    let variants = "v6-zstd v6-lz4_block v6-none v6-prefetch v6-toc v5-lz4_block v5-zstd v5-prefetch v5-aligned";
+    for variant in variants.split(' ') {
         let found = mount_and_compare(
             &file(variant, "bootstrap"),
             &file(variant, "blobs"),
@@ -415,8 +412,7 @@ fn corrupt_registry_fails_reads_until_repaired() {
     let error = std::fs::read(path).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
     registry.set(Behavior::Serve);
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
@@ -438,7 +434,7 @@ fn restart_replaces_stale_mount() {
         "--config",
         sandbox.path("config.json").to_str().unwrap(),
     ]);
-    wait_for("the new daemon", || std::os::unix::net::UnixStream::connect(sandbox.path("api.sock")).is_ok());
+    sandbox.wait_for_api();
     assert_eq!(describe(&sandbox.mnt()), before);
     daemon.signal(Signal::SIGTERM);
     daemon.wait();
@@ -461,8 +457,7 @@ fn prefetch_fetches_everything_without_readers() {
         cache.prefetch_end_time_secs > 0 && cache.prefetch_data_amount > 0
     });
     registry.set(Behavior::Stall);
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
@@ -483,7 +478,6 @@ fn binaries_print_version_and_errors() {
     ctl.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert_eq!(ctl.wait().unwrap().code(), Some(1));
     assert!(text.contains("/nonexistent/sock"), "{text}");
-    let _ = fixtures;
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::{ReadMethod, reader};
 use super::registry::{Behavior, TestRegistry};
-use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
+use super::{DIR_BUILD_DIFFS, assert_tree, block_on, start_with_registry};
 
 #[test]
 fn mount_and_metadata_need_no_registry() {
@@ -91,8 +91,7 @@ fn long_outage_fails_reads_then_recovers() {
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("library/test")), "{log}");
     registry.start();
     wait_for("the registry to be used again", || std::fs::read(sandbox.mnt().join("sizes/m3_5")).is_ok());
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 }
 

@@ -5,9 +5,9 @@ use nydusd::api::types::PrefetchMetrics;
 use serde_json::json;
 
 use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
-use super::fixture::{describe, differences, file, manifest};
+use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
-use super::{DIR_BUILD_DIFFS, block_on, start_with_registry};
+use super::{assert_tree, block_on, start_with_registry};
 
 fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
     block_on(daemon.client().prefetch_metrics(None)).unwrap()
@@ -47,8 +47,7 @@ fn second_start_prefetches_profile() {
     wait_for("chunks that no reader asked for", || {
         metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
     });
-    let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-    assert_eq!(found, Vec::<String>::new());
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
@@ -117,8 +116,7 @@ fn warm_up_runs_and_bad_profile_is_ignored() {
         registry.set(Behavior::Serve);
         wait_for("its answer", || !registry.lengths().is_empty());
         assert_eq!(registry.lengths(), [1]);
-        let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
-        assert_eq!(found, Vec::<String>::new());
+        assert_tree(&sandbox.mnt());
         wait_for("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64);
         drop(daemon);
     }

@@ -11,9 +11,9 @@ use nydusd::failover::{HolderClient, ON, VARIABLE};
 
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
-use super::fixture::{describe, differences, file, manifest};
+use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
-use super::{DIR_BUILD_DIFFS, block_on};
+use super::{assert_tree, block_on};
 
 const FILES: [&str; 3] = ["sizes/m3_5", "sizes/m1", "sizes/m1plus1"];
 
@@ -32,10 +32,6 @@ fn preload(image: &Path) -> usize {
 
 fn wait_for_reads(daemon: &Daemon<'_>, count: usize) {
     wait_for(&format!("{count} reads"), || block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count));
-}
-
-fn assert_tree(image: &Path) {
-    assert_eq!(differences(&describe(image), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), [""; 0]);
 }
 
 #[test]
