@@ -1,12 +1,11 @@
-//! Asks the snapshotter, over its socket, for the current pull credential and for other sources of an image.
+//! Queries the snapshotter for an image's current pull credential and its alternative sources.
 //!
-//! The address is that of the program we replace, `SOCKET/api/v1/daemons/ID/backend`; it answers with the backend section of
-//! a configuration, `{"type": .., "config": {"auth": .., "registry_token": ..}}`. One daemon serves many images there, so the
-//! mountpoint of the image goes along as a query, which others ignore.
+//! The address is upstream's, `SOCKET/api/v1/daemons/ID/backend`. It returns the backend section of a configuration, `{"type": ..,
+//! "config": {"auth": .., "registry_token": ..}}`. A daemon serves many images, so the query carries the image's mountpoint, which other
+//! snapshotters ignore.
 //!
-//! Shoal's snapshotter also answers `backend/alternatives` with a list of such sections, without credentials. An entry may
-//! have `blobs`, if it holds only those, and `repository`: with that as a further query, `backend/credential` answers
-//! with its credential, and with another one for `refused=true`.
+//! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
+//! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,23 +22,22 @@ use tokio::time::Instant;
 
 use crate::api::client::{Client, ClientError, with_query};
 
-/// The environment variable that stands for `--backend-source`.
+/// The environment variable for `--backend-source`.
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
-/// How long one answer may take; behind it may be a helper that asks a cloud.
-const LIMIT: Duration = Duration::from_secs(8);
+/// The snapshotter may have to run a credential helper that calls a cloud service.
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Between two attempts to reach a snapshotter that is restarting.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the current backend sections of this daemon's images are told.
+/// The snapshotter endpoint that returns the current backend section of each image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendSource {
     socket: PathBuf,
     path: String,
 }
 
-/// An address that does not lead to a backend section.
+/// An address that is not of the form `SOCKET/api/v1/...`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("invalid backend source `{0}`: expected a socket path followed by /api/v1/daemons/ID/backend")]
 pub struct InvalidSource(String);
@@ -57,29 +55,34 @@ impl std::str::FromStr for BackendSource {
 
 /// An entry of the list of alternatives.
 #[derive(Deserialize)]
-struct Listed {
+struct AlternativeEntry {
     #[serde(flatten)]
     backend: Config,
     blobs: Option<Vec<String>>,
     repository: Option<String>,
 }
 
-/// The latest answers about one image, by question. A successor of nydusd inherits them.
-pub(crate) type Answers = BTreeMap<String, Value>;
+/// The latest responses for one image, by route and repository. A successor inherits them.
+pub(crate) type Responses = BTreeMap<String, Value>;
 
-/// Is told a question and its answer.
-type Keep = Box<dyn Fn(&str, &Value) + Send + Sync>;
+/// Called with the key and the value of each response.
+type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
     /// Returns the source of credentials and alternatives for the image at `mountpoint`.
     pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
-        self.of_mount_with(mountpoint, Answers::new(), Box::new(|_, _| ()))
+        self.of_mount_with(mountpoint, Responses::new(), Box::new(|_, _| ()))
     }
 
-    /// As [`Self::of_mount`]. Each of the `inherited` answers stands in once for a snapshotter that is down.
-    pub(crate) fn of_mount_with(&self, mountpoint: &str, inherited: Answers, keep: Keep) -> CredentialSource {
+    /// As [`Self::of_mount`]. Each `inherited` response is used once if the snapshotter is down.
+    pub(crate) fn of_mount_with(
+        &self,
+        mountpoint: &str,
+        inherited: Responses,
+        on_response: OnResponse,
+    ) -> CredentialSource {
         let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
-        let mount = Arc::new(Mount { source: self.clone(), mountpoint, inherited, keep });
+        let mount = Arc::new(ImageClient { source: self.clone(), mountpoint, inherited, on_response });
         let renewing = mount.clone();
         let own = CredentialSource::new(move || {
             let mount = renewing.clone();
@@ -89,50 +92,50 @@ impl BackendSource {
     }
 }
 
-/// The questions about one image.
-struct Mount {
+/// The snapshotter client of one image.
+struct ImageClient {
     source: BackendSource,
     mountpoint: String,
-    inherited: Mutex<Answers>,
-    keep: Keep,
+    inherited: Mutex<Responses>,
+    on_response: OnResponse,
 }
 
-impl Mount {
-    async fn get(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+impl ImageClient {
+    async fn get(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
         // The first parameter is the repository.
-        let question = format!("{below} {}", query.first().map_or("", |(_, value)| value));
+        let key = format!("{route} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
-        let path = with_query(&format!("{}{below}", self.source.path), &query);
-        let answer =
-            Client::new(&self.source.socket).with_timeout(LIMIT).raw(Method::GET, &path, bytes::Bytes::new()).await;
-        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&question);
-        match answer {
+        let path = with_query(&format!("{}{route}", self.source.path), &query);
+        let response =
+            Client::new(&self.source.socket).with_timeout(TIMEOUT).raw(Method::GET, &path, bytes::Bytes::new()).await;
+        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        match response {
             Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
-            answer => answer.inspect(|answer| (self.keep)(&question, answer)),
+            response => response.inspect(|response| (self.on_response)(&key, response)),
         }
     }
 
-    /// As [`Mount::get`], and waits for a snapshotter that is restarting: the read would fail without the answer.
-    async fn get_patiently(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
-        let deadline = Instant::now() + LIMIT;
+    /// As [`Self::get`], but waits for a restarting snapshotter: the read would fail without the response.
+    async fn get_with_retry(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.get(below, query).await {
+            match self.get(route, query).await {
                 Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
     async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
-        let listed: Vec<Listed> = match self.get_patiently("/alternatives", &[]).await {
+        let listed: Vec<AlternativeEntry> = match self.get_with_retry("/alternatives", &[]).await {
             Ok(list) => serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?,
             // Other snapshotters have no such route.
             Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Vec::new(),
             Err(error) => return Err(error.to_string()),
         };
-        let alternatives = listed.into_iter().map(|Listed { backend, blobs, repository }| {
+        let alternatives = listed.into_iter().map(|AlternativeEntry { backend, blobs, repository }| {
             let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
             let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
             Ok(Alternative::new(backend, blobs, repository.map(|repository| self.clone().credentials_of(repository))))
@@ -145,10 +148,10 @@ impl Mount {
         CredentialSource::new(move || {
             let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
             async move {
-                // Every question but the first follows a refusal.
+                // Every request but the first follows a rejected credential.
                 let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
-                let section = mount.get_patiently("/credential", &query).await.map_err(|error| error.to_string())?;
+                let section = mount.get_with_retry("/credential", &query).await.map_err(|error| error.to_string())?;
                 answered.store(true, Ordering::Relaxed);
                 credential(&section)
             }
@@ -156,7 +159,7 @@ impl Mount {
     }
 }
 
-/// Takes the credential out of a backend section.
+/// Extracts the credential from a backend section.
 fn credential(section: &Value) -> Result<Credential, String> {
     let text = |key: &str| section["config"][key].as_str().map(str::trim).filter(|text| !text.is_empty());
     match (text("auth"), text("registry_token")) {
@@ -172,10 +175,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_address_is_a_socket_and_a_path() {
-        let want = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
+    fn address_splits_into_socket_and_path() {
+        let expected = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
         for text in ["/run/s.sock/api/v1/daemons/x/backend", "unix:///run/s.sock/api/v1/daemons/x/backend"] {
-            assert_eq!(text.parse::<BackendSource>().unwrap(), want);
+            assert_eq!(text.parse::<BackendSource>().unwrap(), expected);
         }
         for bad in ["", "/run/s.sock", "/api/v1/daemons/x/backend", "http://h/api/v1/daemons/x/backend"] {
             let error = bad.parse::<BackendSource>().unwrap_err().to_string();
@@ -184,13 +187,13 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_preferred_to_a_token_and_neither_is_anonymous() {
-        let told = |config: Value| credential(&json!({"type": "registry", "config": config}));
+    fn credential_prefers_password_to_token() {
+        let parse = |config: Value| credential(&json!({"type": "registry", "config": config}));
         let basic = Credential::Basic { user: "u".into(), password: "p".into() };
-        assert_eq!(told(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));
-        assert_eq!(told(json!({"auth": "", "registry_token": "t"})), Ok(Credential::Bearer("t".into())));
-        assert_eq!(told(json!({"host": "h"})), Ok(Credential::Anonymous));
-        let error = told(json!({"auth": "c2VjcmV0"})).unwrap_err();
+        assert_eq!(parse(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));
+        assert_eq!(parse(json!({"auth": "", "registry_token": "t"})), Ok(Credential::Bearer("t".into())));
+        assert_eq!(parse(json!({"host": "h"})), Ok(Credential::Anonymous));
+        let error = parse(json!({"auth": "c2VjcmV0"})).unwrap_err();
         assert!(!error.contains("c2VjcmV0"), "{error}");
     }
 }

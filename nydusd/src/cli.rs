@@ -1,7 +1,6 @@
-//! The command line, flag by flag that of the program we replace.
+//! The command line, with upstream's flags.
 //!
-//! Without a subcommand, and with `fuse`, a FUSE server is started. The other subcommands are known so that whoever
-//! calls them gets a clear answer.
+//! `fuse`, or no subcommand, starts a FUSE server. The other subcommands are parsed only to report that they are not supported.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,6 +11,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::backend_source::BackendSource;
 use crate::build;
+pub use crate::compat::cli::*;
 
 /// Mount Nydus images with FUSE, and fetch their chunks on demand.
 #[derive(Debug, Clone, Parser)]
@@ -25,7 +25,7 @@ struct Cli {
     command: Option<Command>,
 }
 
-/// What any kind of daemon takes.
+/// Options of all subcommands.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
     /// Path to the daemon's administration API socket
@@ -71,7 +71,7 @@ pub struct Global {
     pub rlimit_nofile: u64,
 }
 
-/// What is done with pending requests of the kernel at a takeover.
+/// How pending FUSE requests are handled at a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FailoverPolicy {
     /// Leave them pending.
@@ -82,7 +82,7 @@ pub enum FailoverPolicy {
     Flush,
 }
 
-/// What a FUSE server takes.
+/// Options of the FUSE server.
 #[derive(Debug, Clone, Args)]
 pub struct Fuse {
     /// Directory for the FUSE mount
@@ -151,33 +151,33 @@ struct Rest {
     rest: Vec<OsString>,
 }
 
-/// A command line that can be acted upon.
+/// A validated command line for the FUSE server.
 #[derive(Debug, Clone)]
 pub struct Invocation {
-    /// What any kind of daemon takes.
+    /// Options of all subcommands.
     pub global: Global,
-    /// What a FUSE server takes.
+    /// Options of the FUSE server.
     pub fuse: Fuse,
-    /// Where the kernel shows the images.
+    /// The directory of the FUSE mount.
     pub mountpoint: PathBuf,
 }
 
-/// What a command line asks for.
+/// The action that a command line selects.
 #[derive(Debug, Clone)]
-pub enum Asked {
-    /// A FUSE server.
+pub enum Action {
+    /// Run a FUSE server.
     Fuse(Box<Invocation>),
-    /// A service that does not exist here.
+    /// An unsupported subcommand.
     Unsupported(&'static str),
 }
 
-/// Returns the command, for documents and completions.
+/// Returns the clap command, for man pages and completions.
 pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Reads a command line, the program's name first.
-pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Asked, clap::Error> {
+/// Parses a command line that starts with the program's name.
+pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Action, clap::Error> {
     let mut command = Cli::command();
     let matches = command.try_get_matches_from_mut(args)?;
     let cli = Cli::from_arg_matches(&matches)?;
@@ -195,24 +195,24 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
             }
             match chosen {
                 Command::Fuse(fuse) => fuse,
-                Command::Virtiofs(_) => return Ok(Asked::Unsupported("virtiofs")),
-                Command::Singleton(_) => return Ok(Asked::Unsupported("singleton")),
-                Command::Nbd(_) => return Ok(Asked::Unsupported("nbd")),
-                Command::Uffd(_) => return Ok(Asked::Unsupported("uffd")),
+                Command::Virtiofs(_) => return Ok(Action::Unsupported("virtiofs")),
+                Command::Singleton(_) => return Ok(Action::Unsupported("singleton")),
+                Command::Nbd(_) => return Ok(Action::Unsupported("nbd")),
+                Command::Uffd(_) => return Ok(Action::Unsupported("uffd")),
             }
         }
     };
-    let mut refuse = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
+    let mut reject = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
     if cli.global.id.is_some() != cli.global.supervisor.is_some() {
-        return refuse(ErrorKind::MissingRequiredArgument, "'--id' and '--supervisor' go together: give both or none");
+        return reject(ErrorKind::MissingRequiredArgument, "'--id' and '--supervisor' go together: give both or none");
     }
     if fuse.localfs_dir.is_some() && cli.global.config.is_some() {
-        return refuse(ErrorKind::ArgumentConflict, "'--localfs-dir' cannot be used with '--config'");
+        return reject(ErrorKind::ArgumentConflict, "'--localfs-dir' cannot be used with '--config'");
     }
     let Some(mountpoint) = fuse.mountpoint.clone() else {
-        return refuse(ErrorKind::MissingRequiredArgument, "the argument '--mountpoint <DIR>' is required");
+        return reject(ErrorKind::MissingRequiredArgument, "the argument '--mountpoint <DIR>' is required");
     };
-    Ok(Asked::Fuse(Box::new(Invocation { global: cli.global, fuse, mountpoint })))
+    Ok(Action::Fuse(Box::new(Invocation { global: cli.global, fuse, mountpoint })))
 }
 
 #[cfg(test)]
@@ -221,18 +221,18 @@ mod tests {
 
     fn fuse(line: &str) -> Invocation {
         match parse(line.split_whitespace()).unwrap() {
-            Asked::Fuse(invocation) => *invocation,
-            Asked::Unsupported(name) => panic!("{name}"),
+            Action::Fuse(invocation) => *invocation,
+            Action::Unsupported(name) => panic!("{name}"),
         }
     }
 
     #[test]
-    fn the_command_is_well_formed() {
+    fn command_is_well_formed() {
         command().debug_assert();
     }
 
     #[test]
-    fn the_snapshotters_command_line_is_understood() {
+    fn snapshotter_command_line_parses() {
         let line = "nydusd fuse --thread-num 8 --config /c.json --bootstrap /b --mountpoint /m --apisock /a.sock \
                     --log-level debug --log-rotation-size 100 --log-file /l.log --failover-policy flush \
                     --id one --supervisor /s.sock --prefetch-files /p";
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn global_options_may_stand_on_either_side_and_no_subcommand_means_fuse() {
+    fn global_options_parse_in_any_position() {
         for line in ["nydusd -A /a fuse -M /m", "nydusd fuse -M /m -A /a", "nydusd -M /m -A /a"] {
             let got = fuse(line);
             assert_eq!((got.global.apisock, got.mountpoint), (Some("/a".into()), "/m".into()), "{line}");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_usage_errors() {
+    fn conflicting_flags_are_usage_errors() {
         for line in [
             "nydusd",
             "nydusd fuse",
@@ -274,15 +274,15 @@ mod tests {
     }
 
     #[test]
-    fn services_that_do_not_exist_here_are_named() {
-        let asked = parse("nydusd singleton --fscache /dir --fscache-threads 4 -A /a".split_whitespace()).unwrap();
-        assert!(matches!(asked, Asked::Unsupported("singleton")));
-        let asked = parse("nydusd virtiofs --sock /s -B /b".split_whitespace()).unwrap();
-        assert!(matches!(asked, Asked::Unsupported("virtiofs")));
+    fn unsupported_subcommands_are_named() {
+        let action = parse("nydusd singleton --fscache /dir --fscache-threads 4 -A /a".split_whitespace()).unwrap();
+        assert!(matches!(action, Action::Unsupported("singleton")));
+        let action = parse("nydusd virtiofs --sock /s -B /b".split_whitespace()).unwrap();
+        assert!(matches!(action, Action::Unsupported("virtiofs")));
     }
 
     #[test]
-    fn help_stays_as_people_know_it() {
+    fn help_matches_snapshot() {
         insta::assert_snapshot!("help", command().term_width(100).render_long_help().to_string());
         let mut command = command().term_width(100);
         let fuse = command.find_subcommand_mut("fuse").unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_block_has_the_line_that_tools_look_for() {
+    fn version_has_git_commit_line() {
         assert!(build::VERSION.lines().any(|line| line.starts_with("Git Commit:")));
     }
 }

@@ -1,10 +1,10 @@
-//! Moments as text, in UTC.
+//! Timestamp formats, in UTC.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A moment, taken apart (proleptic Gregorian calendar, UTC).
+/// A UTC time in the proleptic Gregorian calendar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct Timestamp {
     year: i64,
     month: u32,
     day: u32,
@@ -15,7 +15,7 @@ pub(crate) struct Moment {
     nanos: u32,
 }
 
-impl From<SystemTime> for Moment {
+impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Self {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let days = since.as_secs() / 86_400;
@@ -41,27 +41,24 @@ impl From<SystemTime> for Moment {
     }
 }
 
-impl Moment {
+impl Timestamp {
     pub(crate) fn now() -> Self {
         SystemTime::now().into()
     }
 
-    /// As in a log line: `2026-07-20 10:00:00.123456 +00:00`.
+    /// For log lines: `2026-07-20 10:00:00.123456 +00:00`.
     pub(crate) fn log(self) -> String {
         format!("{} {}.{:06} +00:00", self.date(), self.time(), self.nanos / 1_000)
     }
 
-    /// As the API tells when something was mounted: `2026-07-20 10:00:00.5 +00:00:00`.
+    /// For the API's mount time: `2026-07-20 10:00:00.5 +00:00:00`.
     pub(crate) fn api(self) -> String {
         let digits = format!("{:09}", self.nanos);
-        let digits = match digits.trim_end_matches('0') {
-            "" => "0".to_owned(),
-            some => some.to_owned(),
-        };
+        let digits = if self.nanos == 0 { "0" } else { digits.trim_end_matches('0') };
         format!("{} {}.{digits} +00:00:00", self.date(), self.time())
     }
 
-    /// As in HTTP: `Mon, 20 Jul 2026 10:00:00 GMT`.
+    /// For HTTP: `Mon, 20 Jul 2026 10:00:00 GMT`.
     pub(crate) fn http(self) -> String {
         const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
@@ -69,7 +66,7 @@ impl Moment {
         format!("{}, {:02} {month} {} {} GMT", DAYS[self.weekday], self.day, self.year, self.time())
     }
 
-    /// As in the name of a file: `20260720-100000`.
+    /// For file names: `20260720-100000`.
     pub(crate) fn file(self) -> String {
         let Self { year, month, day, hour, minute, second, .. } = self;
         format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
@@ -91,41 +88,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_written_as_the_formats_want() {
-        for (seconds, nanos, log, api, http) in [
-            (
-                0,
-                0,
-                "1970-01-01 00:00:00.000000 +00:00",
-                "1970-01-01 00:00:00.0 +00:00:00",
-                "Thu, 01 Jan 1970 00:00:00 GMT",
-            ),
-            (
-                784_111_777,
-                500_000_000,
-                "1994-11-06 08:49:37.500000 +00:00",
-                "1994-11-06 08:49:37.5 +00:00:00",
-                "Sun, 06 Nov 1994 08:49:37 GMT",
-            ),
-            (
-                1_709_164_800,
-                1,
-                "2024-02-29 00:00:00.000000 +00:00",
-                "2024-02-29 00:00:00.000000001 +00:00:00",
-                "Thu, 29 Feb 2024 00:00:00 GMT",
-            ),
-            (
-                1_735_689_599,
-                0,
-                "2024-12-31 23:59:59.000000 +00:00",
-                "2024-12-31 23:59:59.0 +00:00:00",
-                "Tue, 31 Dec 2024 23:59:59 GMT",
-            ),
+    fn timestamps_match_formats() {
+        for (seconds, nanos, time, micros, fraction, http) in [
+            (0, 0, "1970-01-01 00:00:00", "000000", "0", "Thu, 01 Jan 1970 00:00:00 GMT"),
+            (784_111_777, 500_000_000, "1994-11-06 08:49:37", "500000", "5", "Sun, 06 Nov 1994 08:49:37 GMT"),
+            (1_709_164_800, 1, "2024-02-29 00:00:00", "000000", "000000001", "Thu, 29 Feb 2024 00:00:00 GMT"),
+            (1_735_689_599, 0, "2024-12-31 23:59:59", "000000", "0", "Tue, 31 Dec 2024 23:59:59 GMT"),
         ] {
-            let moment = Moment::from(UNIX_EPOCH + Duration::new(seconds, nanos));
-            assert_eq!(moment.log().to_string(), log);
-            assert_eq!(moment.api().to_string(), api);
-            assert_eq!(moment.http().to_string(), http);
+            let timestamp = Timestamp::from(UNIX_EPOCH + Duration::new(seconds, nanos));
+            assert_eq!(timestamp.log(), format!("{time}.{micros} +00:00"));
+            assert_eq!(timestamp.api(), format!("{time}.{fraction} +00:00:00"));
+            assert_eq!(timestamp.http(), http);
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Limits of this process.
+//! Resource limits of this process.
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Most files that are asked for.
-const MOST: u64 = 1_000_000;
+pub use crate::compat::limits::*;
 
-/// Files that are left to the rest of the machine.
-const LEFT: u64 = 16_384;
+const MAX_FILES: u64 = 1_000_000;
 
-/// Raises the number of files that may be open to `wanted`, as far as the system lets us; 0 leaves it alone. A lower limit
-/// than wanted is a warning: a daemon with a thousand files still serves.
+/// Left to the rest of the machine.
+const RESERVED_FILES: u64 = 16_384;
+
+/// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning: the daemon works with
+/// a thousand files too.
 pub fn raise_open_files(wanted: u64) {
     if wanted == 0 {
         return;
@@ -22,7 +23,7 @@ pub fn raise_open_files(wanted: u64) {
         return;
     }
     let result = match setrlimit(Resource::RLIMIT_NOFILE, wanted, wanted.max(hard)) {
-        // Only the privileged raise the hard limit; up to it everyone may go.
+        // Raising the hard limit needs privileges.
         Err(Errno::EPERM) => setrlimit(Resource::RLIMIT_NOFILE, wanted.min(hard), hard),
         other => other,
     };
@@ -38,14 +39,14 @@ pub fn raise_open_files(wanted: u64) {
     }
 }
 
-/// Keeps free memory in few places. To be called before there are other threads.
-pub fn hoard_less_memory() {
-    crate::sys::allocator::be_modest();
+/// Limits the number of malloc arenas. Call before other threads exist.
+pub fn limit_malloc_arenas() {
+    crate::sys::allocator::limit_arenas();
 }
 
 fn target(wanted: u64, soft: u64, machine: Option<u64>) -> u64 {
-    let most = machine.map_or(MOST, |files: u64| files.saturating_sub(LEFT).min(MOST));
-    wanted.min(most.max(soft))
+    let max = machine.map_or(MAX_FILES, |files: u64| files.saturating_sub(RESERVED_FILES).min(MAX_FILES));
+    wanted.min(max.max(soft))
 }
 
 #[cfg(test)]
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_keeps_some_files_and_nothing_is_lowered() {
+    fn file_limit_keeps_reserve_and_never_drops() {
         assert_eq!(target(1_000_000, 1024, Some(100_000)), 83_616);
         assert_eq!(target(1_000_000, 1024, Some(9_223_372_036_854_775_807)), 1_000_000);
         assert_eq!(target(500, 1024, None), 500);

@@ -1,7 +1,7 @@
-//! The log: one line per event, in the format that log scrapers of the program we replace expect.
+//! Logging: one line per event, in upstream's format.
 //!
-//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO name file and line. The level can
-//! be changed while the daemon runs, and a log file can be kept below a size.
+//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO add file and line. The level can be changed at
+//! runtime, and the log file can be rotated by size.
 
 use std::fmt;
 use std::fs::File;
@@ -22,27 +22,26 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
-use crate::clock::Moment;
-use crate::failover::restore_directory;
+use crate::clock::Timestamp;
+use crate::crashed::restore_parent_dir;
 
-/// Rotated files that are kept.
-const KEPT: usize = 10;
+const MAX_ROTATED: usize = 10;
 
-/// Changes the level while the program runs. Cheap to clone.
+/// Changes the log level at runtime. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct LevelControl(Option<reload::Handle<Targets, Registry>>);
 
 impl LevelControl {
-    /// A control that controls nothing, where no log was set up.
+    /// Returns a control without effect, for a process without a log.
     pub fn none() -> Self {
         Self(None)
     }
 
-    /// Sets the level; false if `level` is none of off, error, warn, info, debug, trace (in any case).
+    /// Sets the level. Returns false unless it is off, error, warn, info, debug or trace, in any case.
     pub fn set(&self, level: &str) -> bool {
         let Some(level) = parse(level) else { return false };
         if let Some(handle) = &self.0 {
-            // Fails only if the subscriber is gone, and then nobody listens anyway.
+            // Fails only if the subscriber is gone.
             let _ = handle.reload(targets(level));
         }
         true
@@ -62,7 +61,7 @@ fn parse(level: &str) -> Option<LevelFilter> {
 }
 
 fn targets(level: LevelFilter) -> Targets {
-    // The FUSE crate prints whole replies when a reader was killed; the HTTP crates narrate every frame.
+    // The FUSE crate logs whole replies when a reader was killed, and the HTTP crates log every frame.
     let quiet = level.min(LevelFilter::WARN);
     Targets::new()
         .with_default(level)
@@ -70,7 +69,7 @@ fn targets(level: LevelFilter) -> Targets {
         .with_targets(["h2", "hyper", "hyper_util", "reqwest", "rustls", "mio", "tower"].map(|name| (name, quiet)))
 }
 
-/// Returns the file that `path` means: `.log` is appended where there is no extension.
+/// Appends `.log` to a path without an extension.
 pub fn with_extension(path: &Path) -> PathBuf {
     match path.extension() {
         Some(_) => path.to_owned(),
@@ -78,8 +77,7 @@ pub fn with_extension(path: &Path) -> PathBuf {
     }
 }
 
-/// Sets up the log of this process: to `file`, or to stderr. `rotation` is the size in MB at which a new file is begun; 0
-/// for never.
+/// Starts logging to `file`, or to stderr. `rotation` is the size in MB at which the file is rotated; 0 disables that.
 pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<LevelControl> {
     let sink = match file {
         Some(path) => Sink::File(Arc::new(Mutex::new(LogFile::open(with_extension(path), rotation << 20)?))),
@@ -103,7 +101,6 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
     Ok(LevelControl(Some(handle)))
 }
 
-/// The format of a line.
 struct Line;
 
 impl<S, N> FormatEvent<S, N> for Line
@@ -113,7 +110,7 @@ where
 {
     fn format_event(&self, ctx: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let meta = event.metadata();
-        write!(writer, "[{}] {} ", Moment::now().log(), meta.level())?;
+        write!(writer, "[{}] {} ", Timestamp::now().log(), meta.level())?;
         if *meta.level() != Level::INFO
             && let (Some(file), Some(line)) = (meta.file(), meta.line())
         {
@@ -151,7 +148,7 @@ impl Write for Sink {
     }
 }
 
-/// A file that is renamed away when it has grown too long.
+/// A log file that is rotated by size.
 struct LogFile {
     path: PathBuf,
     file: File,
@@ -167,14 +164,14 @@ impl LogFile {
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // An operator has cleared the directory. Where it cannot be made again, the log goes on in the deleted file.
+        // The file was deleted. If it cannot be recreated, logging continues in the deleted file.
         if self.file.metadata().is_ok_and(|file| file.nlink() == 0)
-            && let Ok(fresh) = restore_directory(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
+            && let Ok(fresh) = restore_parent_dir(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
         {
             *self = fresh;
         }
         if self.limit > 0 && self.written > 0 && self.written + line.len() as u64 > self.limit {
-            // Where rotation fails the log goes on in the old file: a long log is better than none.
+            // If rotation fails, logging continues in the old file.
             let _ = self.rotate();
         }
         let len = self.file.write(line)?;
@@ -184,11 +181,11 @@ impl LogFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let mut old = self.path.clone().into_os_string();
-        old.push(format!(".{}", Moment::now().file()));
+        old.push(format!(".{}", Timestamp::now().file()));
         std::fs::rename(&self.path, &old)?;
         self.file = private::options().create(true).append(true).open(&self.path)?;
         self.written = 0;
-        for path in rotated(&self.path)?.iter().rev().skip(KEPT) {
+        for path in rotated(&self.path)?.iter().rev().skip(MAX_ROTATED) {
             std::fs::remove_file(path)?;
         }
         Ok(())
@@ -216,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_without_extension_gets_one() {
-        for (given, want) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
-            assert_eq!(with_extension(Path::new(given)), Path::new(want));
+    fn missing_extension_is_added() {
+        for (given, expected) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
+            assert_eq!(with_extension(Path::new(given)), Path::new(expected));
         }
     }
 
     #[test]
-    fn a_full_log_file_is_put_aside_and_nothing_is_lost() {
+    fn rotation_loses_no_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nydusd.log");
         let mut log = LogFile::open(path.clone(), 20).unwrap();
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_known_in_any_case() {
+    fn levels_ignore_case() {
         assert!(LevelControl::none().set("DEBUG") && LevelControl::none().set("Off"));
         assert!(!LevelControl::none().set("loud"));
     }

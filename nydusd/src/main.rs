@@ -1,4 +1,4 @@
-//! `nydusd`: reads the command line, starts a daemon and waits for its end.
+//! `nydusd`: parses the command line and runs a daemon.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -6,16 +6,15 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use nydus_registry::BackendKind;
 use nydus_registry::{input, text};
-use nydusd::api::server;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
-use nydusd::cli::{self, Asked, Invocation};
+use nydusd::cli::{self, Action, Invocation};
 use nydusd::config;
 use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
 use nydusd::instance::Spec;
-use nydusd::{crashed, limits, log};
+use nydusd::{crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {
@@ -31,9 +30,9 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let invocation = match cli::parse(std::env::args_os()) {
-        Ok(Asked::Fuse(invocation)) => invocation,
-        Ok(Asked::Unsupported(name)) => {
-            say(&format!(
+        Ok(Action::Fuse(invocation)) => invocation,
+        Ok(Action::Unsupported(name)) => {
+            print_error(&format!(
                 "Error: `nydusd {name}` is not supported: this daemon serves images over FUSE (`nydusd fuse`)"
             ));
             return ExitCode::FAILURE;
@@ -46,24 +45,24 @@ fn main() -> ExitCode {
             if invocation.global.log_file.is_some() {
                 tracing::error!("could not start: {}", text::report(&*error));
             }
-            say(&format!("Error: {}", text::report(&*error)));
+            print_error(&format!("Error: {}", text::report(&*error)));
             ExitCode::FAILURE
         }
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the last word of a program that could not start")]
-fn say(text: &str) {
+#[expect(clippy::print_stderr, reason = "reports the final error")]
+fn print_error(text: &str) {
     eprintln!("{text}");
 }
 
-#[expect(clippy::print_stdout, reason = "what another process of ours asks for")]
+#[expect(clippy::print_stdout, reason = "the holder reads it")]
 fn print(text: &str) {
     println!("{text}");
 }
 
 fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
-    limits::hoard_less_memory();
+    limits::limit_malloc_arenas();
     let global = &invocation.global;
     let log = open_log(global, role)?;
     limits::raise_open_files(global.rlimit_nofile);
@@ -73,18 +72,18 @@ fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
         .build()
         .context("could not start the async runtime")?;
     let result = runtime.block_on(serve(invocation, role, log));
-    // The runtime is left to the end of the process. Threads that serve the kernel may still wait on it; shut down under
-    // them it would make them panic, and waiting for them could take until their deadline.
+    // FUSE threads may still block on the runtime. Shutting it down would make them panic, and joining them could take until their
+    // deadline.
     std::mem::forget(runtime);
     result
 }
 
-/// Opens the log. A successor serves whatever has become of the file.
+/// Opens the log. A successor falls back to stderr, because it must serve in any case.
 fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelControl> {
     let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
     let opened = match (global.log_file.as_deref(), role) {
         (Some(file), Role::Successor) => {
-            failover::restore_directory(file).and_then(|()| open(Some(file))).or_else(|error| {
+            crashed::restore_parent_dir(file).and_then(|()| open(Some(file))).or_else(|error| {
                 open(None).inspect(
                     |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
                 )
@@ -113,7 +112,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         Role::Successor => Some(Inherited::receive().context("could not take over from the previous nydusd")?),
         _ => None,
     };
-    // A mount without a server must not be looked at: the answer would be for this process to give.
+    // A successor must not probe the mount: the request would wait for this very process.
     let crashed = inherited.is_none() && crashed::detect(&invocation.mountpoint, global.apisock.as_deref());
     if crashed && global.supervisor.is_none() && !global.upgrade {
         tracing::warn!(mountpoint = %invocation.mountpoint.display(), "detaching stale mount");
@@ -152,7 +151,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
         tokio::task::spawn_blocking(move || inherited.take_over(&daemon, apisock.as_deref())).await??;
     } else if !wait_for_takeover {
-        if let Some((spec, extensions)) = commanded(invocation)? {
+        if let Some((spec, extensions)) = initial_image(invocation)? {
             let daemon = daemon.clone();
             let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
             mounted.with_context(|| match &global.config {
@@ -163,18 +162,18 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         daemon.run()?;
         if matches!(role, Role::First) || global.supervisor.is_some() {
             let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
-            let provided = tokio::task::spawn_blocking(move || daemon.provide_for_death(apisock.as_deref())).await?;
-            if let Err(error) = provided {
+            let started = tokio::task::spawn_blocking(move || daemon.start_holder(apisock.as_deref())).await?;
+            if let Err(error) = started {
                 tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
             }
         }
         let tuned = daemon.clone();
-        // Before anybody knows of the mount: one that is being looked at cannot be unmounted.
+        // Before the API reports the mount: it cannot be unmounted during the `stat`.
         tokio::task::spawn_blocking(move || tuned.tune()).await?;
     }
     let api = match &global.apisock {
         Some(path) if matches!(role, Role::Successor) => {
-            let api = failover::restore_directory(path)
+            let api = crashed::restore_parent_dir(path)
                 .map_err(Into::into)
                 .and_then(|()| server::serve(path, daemon.clone()));
             api.inspect_err(|error| tracing::error!("serving containers without the API: {}", text::report(&**error)))
@@ -184,7 +183,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         None => None,
     };
     if let Role::Successor = role {
-        daemon.confirm_succession();
+        daemon.confirm_takeover();
     }
     tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is ready");
     let watched = daemon.clone();
@@ -221,8 +220,7 @@ fn terminate_on(signal: &str, daemon: &Daemon) {
     }
 }
 
-/// Returns who knows the current pull credential. A snapshotter names itself in the environment, which a daemon that does
-/// not know the flag passes over.
+/// Returns `--backend-source` or its environment variable. A snapshotter uses the variable, which daemons without the flag ignore.
 fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>> {
     match std::env::var(BACKEND_SOURCE) {
         Ok(text) if global.backend_source.is_none() && !text.is_empty() => {
@@ -232,8 +230,8 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
     }
 }
 
-/// Returns what the command line says to mount.
-fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
+/// Returns the image that the command line mounts.
+fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
     let (global, fuse) = (&invocation.global, &invocation.fuse);
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
@@ -243,7 +241,7 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Ex
         (Some(path), _) => {
             let mut template =
                 config::Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
-            // A pull secret that must not be in a file.
+            // Keeps the pull secret out of the configuration file.
             if let Ok(auth) = std::env::var("IMAGE_PULL_AUTH")
                 && template.backend_type() == Some(BackendKind::Registry)
             {

@@ -1,10 +1,9 @@
-//! What one mounted filesystem counts: calls, errors, bytes and times, and per file if asked to.
+//! The counters of one mounted filesystem: calls, errors, bytes and latencies.
 //!
-//! Counting is always on and costs a few uncontended atomics per request. What is kept per file costs memory per
-//! file and is kept only where the configuration asks for it.
+//! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the configuration enables them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +11,7 @@ use nydus_rafs::Ino;
 
 use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
 
-/// The operations that are counted, in the order of the API.
+/// The counted operations, in the API's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "these are the names of FUSE's operations")]
 pub enum Op {
@@ -33,11 +32,11 @@ pub enum Op {
     BatchForget,
 }
 
-/// Upper bounds of the size classes of reads, in bytes; the last class has none.
-const SIZES: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
+/// Upper bounds of the read size buckets, in bytes; the last bucket has none.
+const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
 
-/// Upper bounds of the latency classes of reads, in microseconds; the last class has none.
-const LATENCIES: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
+/// Upper bounds of the read latency buckets, in microseconds; the last bucket has none.
+const LATENCY_BOUNDS: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
 
 type Row = [AtomicU64; 15];
 
@@ -51,26 +50,21 @@ pub struct FsCounters {
     sizes: [AtomicU64; 8],
     latencies: [AtomicU64; 8],
     opens: AtomicU64,
-    count_files: AtomicBool,
-    record_pattern: AtomicBool,
-    record_latest: AtomicBool,
+    count_files: bool,
+    record_pattern: bool,
+    record_latest: bool,
     files: Mutex<BTreeMap<u64, FileMetrics>>,
     pattern: Mutex<BTreeMap<u64, AccessPattern>>,
     latest: Mutex<BTreeSet<u64>>,
 }
 
 impl FsCounters {
-    /// Starts at zero; the switches are those of the configuration.
+    /// Creates counters with the configuration's per-file options.
     pub fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
-        Self {
-            count_files: AtomicBool::new(count_files),
-            record_pattern: AtomicBool::new(record_pattern),
-            record_latest: AtomicBool::new(record_latest),
-            ..Self::default()
-        }
+        Self { count_files, record_pattern, record_latest, ..Self::default() }
     }
 
-    /// Counts one call and what became of it.
+    /// Counts one call.
     pub fn call(&self, op: Op, ino: Ino, ok: bool, took: Duration) {
         let index = op as usize;
         self.hits[index].fetch_add(1, Ordering::Relaxed);
@@ -84,7 +78,7 @@ impl FsCounters {
         if ok && op == Op::Release {
             let _ = self.opens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |opens| opens.checked_sub(1));
         }
-        if self.count_files.load(Ordering::Relaxed) {
+        if self.count_files {
             self.file(ino, |file| {
                 file.total_fops += 1;
                 file.fop_hits[index] += 1;
@@ -95,18 +89,18 @@ impl FsCounters {
 
     /// Counts the bytes that a successful read returned.
     pub fn read(&self, ino: Ino, bytes: u64, took: Duration) {
-        let size = SIZES.partition_point(|&bound| bound <= bytes);
+        let size = SIZE_BOUNDS.partition_point(|&bound| bound <= bytes);
         self.data_read.fetch_add(bytes, Ordering::Relaxed);
         self.sizes[size].fetch_add(1, Ordering::Relaxed);
-        let latency = LATENCIES.partition_point(|&bound| bound < micros(took));
+        let latency = LATENCY_BOUNDS.partition_point(|&bound| bound < micros(took));
         self.latencies[latency].fetch_add(1, Ordering::Relaxed);
-        if self.count_files.load(Ordering::Relaxed) {
+        if self.count_files {
             self.file(ino, |file| {
                 file.data_read += bytes;
                 file.block_count_read[size] += 1;
             });
         }
-        if self.record_pattern.load(Ordering::Relaxed) {
+        if self.record_pattern {
             let mut pattern = self.pattern.lock().unwrap_or_else(PoisonError::into_inner);
             let entry = pattern.entry(ino.0).or_insert_with(|| {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -119,7 +113,7 @@ impl FsCounters {
             });
             entry.nr_read += 1;
         }
-        if self.record_latest.load(Ordering::Relaxed) {
+        if self.record_latest {
             self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(ino.0);
         }
     }
@@ -132,9 +126,9 @@ impl FsCounters {
     /// Returns the counters under the name `id`.
     pub fn snapshot(&self, id: &str) -> FsMetrics {
         FsMetrics {
-            files_account_enabled: self.count_files.load(Ordering::Relaxed),
-            access_pattern_enabled: self.record_pattern.load(Ordering::Relaxed),
-            record_latest_read_files_enabled: self.record_latest.load(Ordering::Relaxed),
+            files_account_enabled: self.count_files,
+            access_pattern_enabled: self.record_pattern,
+            record_latest_read_files_enabled: self.record_latest,
             measure_latency: true,
             id: id.to_owned(),
             nr_opens: self.opens.load(Ordering::Relaxed),
@@ -147,10 +141,9 @@ impl FsCounters {
         }
     }
 
-    /// Returns the counters per inode; `None` if they are not kept.
+    /// Returns the counters per inode; `None` if they are disabled.
     pub fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
-        let kept = self.count_files.load(Ordering::Relaxed);
-        kept.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        self.count_files.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
     /// Returns the first accesses, earliest first.
@@ -163,19 +156,9 @@ impl FsCounters {
     /// Returns the inodes read since the last call as ranges: `[first, last]`, or `[only]`.
     pub fn take_latest(&self) -> Vec<Vec<u64>> {
         let inodes = std::mem::take(&mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut ranges: Vec<Vec<u64>> = Vec::new();
-        for ino in inodes {
-            match ranges.last_mut().map(Vec::as_mut_slice) {
-                Some([only]) if *only + 1 == ino => {
-                    let only = *only;
-                    ranges.pop();
-                    ranges.push(vec![only, ino]);
-                }
-                Some([_, last]) if *last + 1 == ino => *last = ino,
-                _ => ranges.push(vec![ino]),
-            }
-        }
-        ranges
+        let inodes = Vec::from_iter(inodes);
+        let runs = inodes.chunk_by(|a, b| a + 1 == *b);
+        runs.map(|run| if let [first, .., last] = *run { vec![first, last] } else { run.to_vec() }).collect()
     }
 }
 
@@ -192,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_fall_into_the_classes_of_the_api() {
+    fn reads_fill_api_buckets() {
         let counters = FsCounters::new(true, true, true);
         for bytes in [0, 1023, 1024, 16_931, 1 << 20] {
             counters.call(Op::Read, Ino(7), true, Duration::from_micros(5));
@@ -206,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn recently_read_inodes_are_told_once_and_in_ranges() {
+    fn latest_inodes_drain_as_ranges() {
         let counters = FsCounters::new(false, false, true);
         for ino in [5, 1, 2, 3, 8] {
             counters.read(Ino(ino), 1, Duration::ZERO);

@@ -1,7 +1,6 @@
-//! The way from a document into a [`Config`]: every value is checked, and errors name keys as the document does.
+//! Validates a document and converts it to a [`Config`]. Errors use the document's key names.
 //!
-//! Whatever a document holds beyond what its [shape](super::shapes) gives back when it is written out again was not
-//! understood: that is how unknown keys are found, without a second list of names that could disagree with the first.
+//! Unknown keys are those that are lost in a round trip through the [schema](super::schema), so no second list of names is needed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,26 +11,26 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::registry;
-use super::shapes::{FileCache, V1, V2};
+use super::schema::{FileCache, V1, V2};
 use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs};
 
-/// Largest batch of requests, in bytes.
-const MAX_BATCH: u64 = 0x1000_0000;
+/// In bytes.
+const MAX_BATCH_SIZE: u64 = 0x1000_0000;
 
-/// What the two versions call the same things, for errors.
-struct Names {
+/// The key names of a dialect, for errors.
+struct KeyNames {
     backend: &'static str,
     cache: &'static str,
     filecache: &'static str,
     mode: &'static str,
     batch: &'static str,
     prefetch: &'static str,
-    /// The keys of threads and batch size in the table of the prefetch.
-    prefetched: [&'static str; 2],
+    /// The keys for threads and batch size in the prefetch table.
+    prefetch_keys: [&'static str; 2],
     deadline: &'static str,
 }
 
-impl Names {
+impl KeyNames {
     fn of(dialect: Dialect) -> Self {
         match dialect {
             Dialect::V1 => Self {
@@ -41,7 +40,7 @@ impl Names {
                 mode: "mode",
                 batch: "amplify_io",
                 prefetch: "fs_prefetch",
-                prefetched: ["threads_count", "merging_size"],
+                prefetch_keys: ["threads_count", "merging_size"],
                 deadline: "read_deadline",
             },
             Dialect::V2 => Self {
@@ -51,14 +50,13 @@ impl Names {
                 mode: "rafs.mode",
                 batch: "rafs.batch_size",
                 prefetch: "rafs.prefetch",
-                prefetched: ["threads", "batch_size"],
+                prefetch_keys: ["threads", "batch_size"],
                 deadline: "rafs.read_deadline",
             },
         }
     }
 }
 
-/// Turns a document into a configuration.
 pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let Value::Object(map) = document else {
         return Err(ConfigError::Unrecognised);
@@ -66,14 +64,14 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let mut ignored = Vec::new();
     match (map.get("version"), map.get("device")) {
         (Some(_), _) => {
-            let v2: V2 = typed(document, "")?;
-            unknown("", document, &kept(&v2), &mut ignored);
-            checked(v2, Dialect::V2, ignored)
+            let v2: V2 = deserialize_at(document, "")?;
+            collect_unknown("", document, &round_trip(&v2), &mut ignored);
+            validate(v2, Dialect::V2, ignored)
         }
         (None, Some(_)) => {
-            let v1: V1 = typed(document, "")?;
-            unknown("", document, &kept(&v1), &mut ignored);
-            checked(v1.into(), Dialect::V1, ignored)
+            let v1: V1 = deserialize_at(document, "")?;
+            collect_unknown("", document, &round_trip(&v1), &mut ignored);
+            validate(v1.into(), Dialect::V1, ignored)
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
             "type",
@@ -83,31 +81,31 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     }
 }
 
-/// Checks every value; errors name keys as `dialect` does.
-fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
+/// Validates every value; errors use the key names of `dialect`.
+fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
     if given.version != 2 {
         return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
     }
-    let names = Names::of(dialect);
+    let names = KeyNames::of(dialect);
     let missing = |key: &str| ConfigError::key(key, "is missing: a mount needs it");
-    let place = given.backend.ok_or_else(|| missing("backend"))?;
+    let section = given.backend.ok_or_else(|| missing("backend"))?;
     let at = match dialect {
         Dialect::V1 => "device.backend.config".to_owned(),
-        Dialect::V2 => format!("backend.{}", place.kind),
+        Dialect::V2 => format!("backend.{}", section.kind),
     };
     let empty = json!({});
-    let table = place.tables.get(&place.kind).filter(|table| !table.is_null()).unwrap_or(&empty);
-    let backend = backend(&place.kind, names.backend, table, &at, &mut ignored)?;
+    let table = section.tables.get(&section.kind).filter(|table| !table.is_null()).unwrap_or(&empty);
+    let backend = backend(&section.kind, names.backend, table, &at, &mut ignored)?;
     let known = ["localdisk", "localfs", "oss", "s3", "registry", "http-proxy"];
     ignored
-        .extend(place.tables.keys().filter(|key| !known.contains(&key.as_str())).map(|key| format!("backend.{key}")));
+        .extend(section.tables.keys().filter(|key| !known.contains(&key.as_str())).map(|key| format!("backend.{key}")));
     let cache = given.cache.ok_or_else(|| missing("cache"))?;
     let kind = cache_kind(&cache.kind, names.cache)?;
     let rafs = given.rafs.ok_or_else(|| missing("rafs"))?;
     if given.overlay.is_some_and(|overlay| !overlay.is_null()) {
         ignored.push("overlay".to_owned());
     }
-    // Upstream starts its prefetch workers only if both tables are enabled; `rafs.prefetch` says what to do.
+    // Upstream prefetches only if both tables are enabled, with the settings of `rafs.prefetch`.
     let enabled = cache.prefetch.as_ref().is_none_or(|table| table.enable);
     let prefetch = match rafs.prefetch {
         _ if !enabled => Prefetch::REFUSED,
@@ -123,7 +121,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
                 prefetch_all: wanted.prefetch_all,
                 stream: wanted.stream_prefetch,
             },
-            names.prefetched,
+            names.prefetch_keys,
         )?,
     };
     let config = Config {
@@ -153,8 +151,8 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
     Ok(Parsed { config, ignored })
 }
 
-/// Reads a value as `T`; the error names the path of the key below `at`.
-fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
+/// Deserializes a value; an error names the key's path below `at`.
+fn deserialize_at<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
     let typed: T = serde_path_to_error::deserialize(value).map_err(|error| {
         let inner = error.path().to_string();
         let why = without_value(&error.into_inner().to_string());
@@ -165,24 +163,24 @@ fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, 
         };
         ConfigError::Key { key: join(at, &inner), why }
     })?;
-    no_lists(at, value, &kept(&typed))?;
+    reject_lists(at, value, &round_trip(&typed))?;
     Ok(typed)
 }
 
-/// Refuses a list where a table is wanted: serde takes it for the table's values without their keys.
-fn no_lists(at: &str, given: &Value, kept: &Value) -> Result<(), ConfigError> {
-    match (given, kept) {
+/// Rejects a list in section of a table: serde would take it for the table's values in order.
+fn reject_lists(at: &str, given: &Value, known: &Value) -> Result<(), ConfigError> {
+    match (given, known) {
         (Value::Array(_), Value::Object(_)) => {
             let key = if at.is_empty() { "." } else { at };
             Err(ConfigError::key(key, "is a list: expected a table"))
         }
-        (Value::Object(given), Value::Object(kept)) => given
+        (Value::Object(given), Value::Object(known)) => given
             .iter()
-            .filter_map(|(key, value)| Some((key, value, kept.get(key)?)))
-            .try_for_each(|(key, value, kept)| no_lists(&join(at, key), value, kept)),
-        (Value::Array(given), Value::Array(kept)) => {
-            let mut items = given.iter().zip(kept).enumerate();
-            items.try_for_each(|(index, (value, kept))| no_lists(&format!("{at}[{index}]"), value, kept))
+            .filter_map(|(key, value)| Some((key, value, known.get(key)?)))
+            .try_for_each(|(key, value, known)| reject_lists(&join(at, key), value, known)),
+        (Value::Array(given), Value::Array(known)) => {
+            let mut items = given.iter().zip(known).enumerate();
+            items.try_for_each(|(index, (value, known))| reject_lists(&format!("{at}[{index}]"), value, known))
         }
         _ => Ok(()),
     }
@@ -196,33 +194,32 @@ fn join(parent: &str, child: &str) -> String {
     }
 }
 
-/// Returns what the typed form gives back.
-fn kept<T: Serialize>(typed: &T) -> Value {
+fn round_trip<T: Serialize>(typed: &T) -> Value {
     serde_json::to_value(typed).unwrap_or_default()
 }
 
-/// Collects the paths of keys in `given` that are not in `kept`.
-fn unknown(at: &str, given: &Value, kept: &Value, found: &mut Vec<String>) {
-    match (given, kept) {
-        (Value::Object(given), Value::Object(kept)) => {
+/// Collects the paths of keys in `given` that are not in `known`.
+fn collect_unknown(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
+    match (given, known) {
+        (Value::Object(given), Value::Object(known)) => {
             for (key, value) in given {
-                match kept.get(key) {
-                    Some(kept) => unknown(&join(at, key), value, kept, found),
+                match known.get(key) {
+                    Some(known) => collect_unknown(&join(at, key), value, known, found),
                     None if value.is_null() => {}
                     None => found.push(join(at, key)),
                 }
             }
         }
-        (Value::Array(given), Value::Array(kept)) => {
-            for (index, (value, kept)) in given.iter().zip(kept).enumerate() {
-                unknown(&format!("{at}[{index}]"), value, kept, found);
+        (Value::Array(given), Value::Array(known)) => {
+            for (index, (value, known)) in given.iter().zip(known).enumerate() {
+                collect_unknown(&format!("{at}[{index}]"), value, known, found);
             }
         }
         _ => {}
     }
 }
 
-/// Reads the backend's own table.
+/// Parses the backend's table.
 fn backend(
     kind: &str,
     kind_key: &str,
@@ -234,10 +231,10 @@ fn backend(
     if !table.is_object() {
         return Err(ConfigError::key(at, "is not a table of backend keys"));
     }
-    // Reading the tagged enum at once would lose the path of a wrong key.
+    // Deserializing the tagged enum would lose the path of a wrong key.
     let backend = match kind {
-        "localfs" => Backend::LocalFs(typed(table, at)?),
-        "registry" => Backend::Registry(typed(table, at)?),
+        "localfs" => Backend::LocalFs(deserialize_at(table, at)?),
+        "registry" => Backend::Registry(deserialize_at(table, at)?),
         _ => Backend::from_parts(kind, table.clone()).map_err(|error| ConfigError::key(kind_key, error.to_string()))?,
     };
     if let Backend::Registry(registry) = &backend {
@@ -256,7 +253,7 @@ fn cache_kind(kind: &str, key: &str) -> Result<CacheKind, ConfigError> {
     }
 }
 
-/// Returns where the cache is; an empty path where a template leaves that to the snapshotter.
+/// Returns the cache directory, or an empty path if a template leaves it to the snapshotter.
 fn work_dir(kind: CacheKind, cache: Option<FileCache>, at: &str) -> Result<PathBuf, ConfigError> {
     let Some(cache) = cache else {
         return Ok(PathBuf::from(if kind == CacheKind::Files { "" } else { "." }));
@@ -281,10 +278,10 @@ fn mode(mode: String, key: &str) -> Result<String, ConfigError> {
 }
 
 fn batch(size: u64, key: &str) -> Result<u64, ConfigError> {
-    if size <= MAX_BATCH {
+    if size <= MAX_BATCH_SIZE {
         Ok(size)
     } else {
-        Err(ConfigError::key(key, format!("{size} is too large: at most {MAX_BATCH} bytes (256 MiB)")))
+        Err(ConfigError::key(key, format!("{size} is too large: at most {MAX_BATCH_SIZE} bytes (256 MiB)")))
     }
 }
 

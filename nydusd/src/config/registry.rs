@@ -1,13 +1,13 @@
-//! Values in a registry's table that could be read and cannot be meant.
+//! Validates the values of a registry's table.
 //!
-//! What is blank is checked when an image is mounted: a template has no host and no repository yet.
+//! Empty values are checked at mount time: a template has no host and no repository yet.
 
 use nydus_registry::config::Registry;
 use nydus_registry::text::without_userinfo;
 
 use super::ConfigError;
 
-/// Checks the values of the table at `at`.
+/// `at` is the table's path, for errors.
 pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     let wrong = |key: &str, value: &str, wanted: &str| {
         Err(ConfigError::key(format!("{at}.{key}"), format!("`{value}` is not {wanted}")))
@@ -35,7 +35,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
 
 fn is_host(text: &str) -> bool {
     let (name, port) = match text.rsplit_once(':') {
-        // A colon inside brackets belongs to an address.
+        // A colon inside brackets belongs to an IPv6 address.
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
         _ => (text, None),
     };
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_meant_is_refused_with_its_key_and_what_is_wanted() {
+    fn invalid_value_error_names_key() {
         for (key, values) in [
             ("scheme", ["htps", "ftp", "https://"]),
             ("blob_url_scheme", ["ftp", "HTTP", "://"]),
@@ -72,22 +72,22 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_that_cannot_be_asked_is_found_before_anybody_reads() {
-        let told = |mirror: serde_json::Value| {
+    fn invalid_mirror_is_rejected_early() {
+        let validate_mirror = |mirror: serde_json::Value| {
             let table = serde_json::json!({ "mirrors": [{ "host": "http://good:1" }, mirror] });
             check(&serde_json::from_value(table).unwrap(), "backend.registry").map_err(|error| error.to_string())
         };
         for host in ["127.0.0.1:4001", "localhost:4001", "mirror", "https://mirror/"] {
-            assert_eq!(told(serde_json::json!({ "host": host })), Ok(()), "{host}");
+            assert_eq!(validate_mirror(serde_json::json!({ "host": host })), Ok(()), "{host}");
         }
         for (key, value) in [("host", "ftp://mirror"), ("host", ""), ("host", "http://"), ("ping_url", "http://")] {
-            let error = told(serde_json::json!({ "host": "mirror:1", key: value })).unwrap_err();
+            let error = validate_mirror(serde_json::json!({ "host": "mirror:1", key: value })).unwrap_err();
             assert!(error.contains(&format!("`backend.registry.mirrors[1].{key}`")), "{error}");
         }
     }
 
     #[test]
-    fn what_people_write_is_accepted() {
+    fn valid_hosts_are_accepted() {
         for host in ["", "localhost", "127.0.0.1:5000", "[::1]:5000", "[fe80::1%25eth0]", "ghcr.io", "my_reg.local:443"]
         {
             let registry = Registry {

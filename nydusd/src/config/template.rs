@@ -1,7 +1,6 @@
-//! A configuration document with blanks, as a snapshotter holds it: read once, filled in per image.
+//! A configuration document that a snapshotter reads once and fills in per image.
 //!
-//! The document stays a document. Only the keys that a `set_` method names are touched; everything else,
-//! including keys that this version knows nothing about, comes out as it went in.
+//! The `set_` methods change only the keys that they name. All other keys, including unknown ones, are preserved.
 
 use std::path::Path;
 
@@ -10,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Config, ConfigError, Dialect, Parsed, document, read, to_value};
 
-/// A document of either dialect that is being filled in. Cheap enough to clone per image.
+/// A document of either dialect. Cheap enough to clone per image.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template {
     dialect: Dialect,
@@ -18,7 +17,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// Takes a document, JSON or TOML; fails if a mount would fail for another reason than a blank.
+    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let document = to_value(text)?;
         let dialect = document::resolve(&document)?.config.dialect;
@@ -30,12 +29,12 @@ impl Template {
         Self::parse(&read(path)?)
     }
 
-    /// Returns the configuration that the document now stands for, and the keys that mean nothing to us.
+    /// Returns the current configuration and its unknown keys.
     pub fn resolve(&self) -> Result<Parsed, ConfigError> {
         document::resolve(&self.document)
     }
 
-    /// Returns the configuration that the document now stands for, provided that it has no blanks left.
+    /// Returns the current configuration, or an error if it is not ready to mount.
     pub fn config(&self) -> Result<Config, ConfigError> {
         let config = self.resolve()?.config;
         config.ready_to_mount()?;
@@ -47,7 +46,7 @@ impl Template {
         &self.document
     }
 
-    /// Returns the document as JSON text: what goes into a file or into the body of a mount request.
+    /// Returns the document as JSON, for a file or a mount request.
     pub fn to_json(&self) -> String {
         self.document.to_string()
     }
@@ -66,12 +65,12 @@ impl Template {
         backend["type"].as_str().unwrap_or_default()
     }
 
-    /// Returns a key of the backend's own table.
+    /// Returns a value from the backend's table.
     pub fn backend(&self, key: &str) -> Option<&Value> {
         self.backend_table()?.get(key)
     }
 
-    /// Returns the backend's own table.
+    /// Returns the backend's table.
     pub fn backend_table(&self) -> Option<&Value> {
         match self.dialect {
             Dialect::V1 => self.document.get("device")?.get("backend")?.get("config"),
@@ -79,31 +78,29 @@ impl Template {
         }
     }
 
-    /// Sets a key of the backend's own table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
-    pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
+    fn backend_table_mut(&mut self) -> &mut Map<String, Value> {
         let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
-        };
-        table.insert(key.to_owned(), value.into());
+        match self.dialect {
+            Dialect::V1 => table_mut(&mut self.document, &["device", "backend", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["backend", &kind]),
+        }
     }
 
-    /// Removes a key of the backend's own table.
+    /// Sets a key of the backend's table (`host`, `repo`, `auth`, `registry_token`, `scheme`, `mirrors`, ...).
+    pub fn set_backend(&mut self, key: &str, value: impl Into<Value>) {
+        self.backend_table_mut().insert(key.to_owned(), value.into());
+    }
+
+    /// Removes a key from the backend's table.
     pub fn remove_backend(&mut self, key: &str) {
-        let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
-        };
-        table.remove(key);
+        self.backend_table_mut().remove(key);
     }
 
     /// Sets the instance id.
     pub fn set_id(&mut self, id: &str) {
         let parent = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device"]),
-            Dialect::V2 => descend(&mut self.document, &[]),
+            Dialect::V1 => table_mut(&mut self.document, &["device"]),
+            Dialect::V2 => table_mut(&mut self.document, &[]),
         };
         parent.insert("id".to_owned(), json!(id));
     }
@@ -111,13 +108,13 @@ impl Template {
     /// Sets the directory of the cache files.
     pub fn set_work_dir(&mut self, dir: &Path) {
         let cache = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "cache", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["cache", "filecache"]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "cache", "config"]),
+            Dialect::V2 => table_mut(&mut self.document, &["cache", "filecache"]),
         };
         cache.insert("work_dir".to_owned(), json!(dir.to_string_lossy()));
         let cache = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "cache"]),
-            Dialect::V2 => descend(&mut self.document, &["cache"]),
+            Dialect::V1 => table_mut(&mut self.document, &["device", "cache"]),
+            Dialect::V2 => table_mut(&mut self.document, &["cache"]),
         };
         let blank = cache.get("type").and_then(Value::as_str).is_none_or(str::is_empty);
         if blank {
@@ -133,20 +130,14 @@ impl Template {
         }
     }
 
-    /// Sets a header that every mirror is sent; a template that names one registry for all images would
-    /// send them all there, so the one who knows the image sets `X-Dragonfly-Registry`. With `only_present`, a mirror
-    /// that does not have the header yet is left alone.
+    /// Sets a header on every mirror, or with `only_present` on those that already have it. The snapshotter sets `X-Dragonfly-Registry` per
+    /// image: a fixed value would send all images to one registry.
     pub fn set_mirror_header(&mut self, name: &str, value: &str, only_present: bool) {
-        let kind = self.backend_kind().to_owned();
-        let table = match self.dialect {
-            Dialect::V1 => descend(&mut self.document, &["device", "backend", "config"]),
-            Dialect::V2 => descend(&mut self.document, &["backend", &kind]),
-        };
-        let Some(mirrors) = table.get_mut("mirrors").and_then(Value::as_array_mut) else {
+        let Some(mirrors) = self.backend_table_mut().get_mut("mirrors").and_then(Value::as_array_mut) else {
             return;
         };
         for mirror in mirrors {
-            let headers = descend(mirror, &["headers"]);
+            let headers = table_mut(mirror, &["headers"]);
             let present = headers.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
             match present {
                 Some(key) => drop(headers.insert(key, json!(value))),
@@ -156,13 +147,12 @@ impl Template {
         }
     }
 
-    /// Returns Shoal's own settings.
+    /// Returns the Shoal-specific settings.
     pub fn extensions(&self) -> super::Extensions {
         super::Extensions::of(&self.document)
     }
 
-    /// Writes `prefetch_all: false` where prefetch is configured and nothing is said about it, as the
-    /// snapshotter that we replace does.
+    /// Sets `prefetch_all` if `fs_prefetch` exists without it. Upstream's snapshotter sets it to false.
     pub fn default_prefetch_all(&mut self, all: bool) {
         if self.dialect == Dialect::V1
             && let Some(Value::Object(prefetch)) = self.document.get_mut("fs_prefetch")
@@ -172,14 +162,14 @@ impl Template {
     }
 }
 
-/// Returns the table at `path`, made on the way where it is missing or not a table.
-fn descend<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
+/// Returns the table at `path`, creating or replacing entries that are not tables.
+fn table_mut<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
     let Value::Object(map) = value else { unreachable!("made an object above") };
     match path {
         [] => map,
-        [first, rest @ ..] => descend(map.entry(*first).or_insert(Value::Null), rest),
+        [first, rest @ ..] => table_mut(map.entry(*first).or_insert(Value::Null), rest),
     }
 }

@@ -1,8 +1,8 @@
-//! The supervisor protocol of the snapshotter that we replace.
+//! The supervisor protocol of upstream's snapshotter.
 //!
-//! That snapshotter keeps some bytes and one descriptor for each nydusd, and gives both to the next one, which it starts itself: on
-//! `takeover` while the last one may still serve, and on `start` afterwards. So the bytes only say where the holder answers, and the
-//! descriptor is one that does no harm: the connection itself goes from the holder to one nydusd at a time.
+//! That snapshotter stores some bytes and one descriptor for each nydusd, and passes both to the successor that it starts. It calls
+//! `takeover` while the old nydusd may still serve, and `start` afterwards. So the bytes hold only the holder's socket path, and the
+//! descriptor is a dummy: the holder passes the real connection to one nydusd at a time.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read};
@@ -15,65 +15,67 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize};
 
-use super::{broken, layout, layouts};
+use super::{layout, layouts, protocol_error};
 use crate::api::address::Address;
 use crate::sys::shared;
 
-/// How long a supervisor may take.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Bytes of a state at most: what supervisors have room for.
-const LONGEST: u64 = 32 << 10;
+/// In bytes: the size of a supervisor's buffer.
+const MAX_SIZE: u64 = 32 << 10;
 
-/// What a supervisor keeps.
 #[derive(Debug, Serialize, Deserialize)]
 struct State {
     layout: String,
     holder: Vec<u8>,
 }
 
-/// Gives a supervisor what the next nydusd needs.
+/// Stores the holder's socket path in the supervisor.
 pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<()> {
     let stream = connect(supervisor)?;
     let state = State { layout: format!("{layout:#x}"), holder: holder.as_os_str().as_bytes().to_vec() };
     let bytes = serde_json::to_vec(&state)?;
-    let harmless = File::open("/dev/null")?;
-    let descriptors = [harmless.as_raw_fd()];
+    let dummy = File::open("/dev/null")?;
+    let descriptors = [dummy.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&descriptors)];
     sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&bytes)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
 }
 
-/// Gets from a supervisor where the holder answers.
+/// Loads the holder's socket path from the supervisor.
 pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     let stream = connect(supervisor)?;
-    let mut bytes = vec![0; usize::try_from(LONGEST).unwrap_or(usize::MAX)];
+    let mut bytes = vec![0; usize::try_from(MAX_SIZE).unwrap_or(usize::MAX)];
     let mut space = nix::cmsg_space!([RawFd; 16]);
     let length = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
         let message = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(descriptors) = control {
-                // Not needed, and closed.
+                // Close the dummy descriptor.
                 drop(shared::received(&descriptors));
             }
         }
         message.bytes
     };
     bytes.truncate(length);
-    stream.take(LONGEST).read_to_end(&mut bytes)?;
+    stream.take(MAX_SIZE).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
-        .map_err(|error| broken(format!("the supervisor's saved state is incompatible: {error}")))?;
+        .map_err(|error| protocol_error(format!("the supervisor's saved state is incompatible: {error}")))?;
     if !layouts(true).split(' ').any(|known| known == state.layout) {
-        return Err(broken(format!("incompatible failover state: layout {}, expected {}", state.layout, layout())));
+        return Err(protocol_error(format!(
+            "incompatible failover state: layout {}, expected {}",
+            state.layout,
+            layout()
+        )));
     }
     Ok(std::ffi::OsString::from_vec(state.holder).into())
 }
 
 fn connect(supervisor: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(Address::of(supervisor)?.path())?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_comes_back_and_that_of_another_program_is_refused() {
+    fn state_round_trips_and_foreign_state_fails() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("supervisor.sock");
         let listener = UnixListener::bind(&path).unwrap();

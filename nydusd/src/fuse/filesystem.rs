@@ -1,8 +1,7 @@
-//! Answers the kernel's requests from the images of the [`Namespace`].
+//! Serves FUSE requests from the images of the [`Namespace`].
 //!
-//! Images never change, so whatever is said about them may be cached for ever, absent names included. Pseudo
-//! directories change with each mount: nothing is cached about them but that an image is mounted there, and that is
-//! revoked at unmount.
+//! Images are immutable, so the kernel may cache all replies about them indefinitely, including negative lookups. Pseudo directories change
+//! with each mount: only the entries of mounted images are cached, and they are invalidated at unmount.
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -15,14 +14,14 @@ use fuse_backend_rs::api::filesystem::{
     Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader,
 };
 use nydus_rafs::Ino;
-use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::errno::{FsError, UNKNOWN_IOCTL, of_attribute};
 use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
 use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
-use super::namespace::{Namespace, Node, Shown, Table};
+pub use super::namespace::Mode;
+use super::namespace::{ImageRef, Namespace, Node, Table};
 use super::owners;
 use crate::instance::Instance;
 use crate::metrics::Op;
@@ -34,19 +33,9 @@ mod stat;
 
 use stat::{pseudo_stat, stat_of};
 
-/// For ever, as long as the kernel understands it (the value of the program we replace).
+/// Upstream's timeout for replies that never expire.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
 
-/// How a session treats its mounts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
-    /// One image, mounted before the kernel saw anything, for the life of the session.
-    Single,
-    /// Images come and go.
-    Shared,
-}
-
-/// What the serving threads answer with.
 #[derive(Debug, Clone)]
 pub(super) struct Filesystem {
     pub(super) namespace: Namespace,
@@ -56,29 +45,29 @@ pub(super) struct Filesystem {
 }
 
 impl Filesystem {
-    /// Runs `answer` on the image that `node` belongs to, and counts the call; a pseudo directory is answered by `pseudo`.
+    /// Runs `on_image` and counts the call if `node` belongs to an image, or `on_pseudo` if it is a pseudo directory.
     fn image<T>(
         &self,
         op: Op,
         node: u64,
-        answer: impl FnOnce(Shown<'_>, MountIndex, Ino) -> Result<T, FsError>,
-        pseudo: impl FnOnce(&Table, u64) -> Result<T, FsError>,
+        on_image: impl FnOnce(ImageRef<'_>, MountIndex, Ino) -> Result<T, FsError>,
+        on_pseudo: impl FnOnce(&Table, u64) -> Result<T, FsError>,
     ) -> io::Result<T> {
         let table = self.namespace.table();
         match table.node(NodeId(node)) {
             Some(Node::Image(mount, instance, ino)) => {
                 let began = Instant::now();
-                let result = answer(instance, mount, ino);
+                let result = on_image(instance, mount, ino);
                 instance.counters().call(op, ino, result.is_ok(), began.elapsed());
                 Ok(result?)
             }
-            Some(Node::Pseudo(number, _)) => Ok(pseudo(&table, number)?),
+            Some(Node::Pseudo(number, _)) => Ok(on_pseudo(&table, number)?),
             None if table.is_lost(NodeId(node)) => Err(FsError::lost().into()),
             None => Err(FsError::Unmounted.into()),
         }
     }
 
-    fn entry(&self, instance: Shown<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
+    fn entry(&self, instance: ImageRef<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
         let attr = instance.bootstrap().attr(ino)?;
         Ok(Entry {
             inode: NodeId::new(mount, ino).0,
@@ -90,7 +79,7 @@ impl Filesystem {
         })
     }
 
-    /// Describes what a node of the pseudo tree leads to.
+    /// Returns the entry of any node.
     fn pseudo_entry(&self, table: &Table, node: NodeId) -> Result<Entry, FsError> {
         match table.node(node) {
             Some(Node::Image(mount, instance, ino)) => self.entry(instance, mount, ino),
@@ -106,10 +95,20 @@ impl Filesystem {
         }
     }
 
-    /// Describes the node of a file handle. The kernel compares the generation.
+    /// Returns the entry for a file handle. The kernel compares the generation.
     fn resolve_handle(&self, node: NodeId) -> Result<Entry, FsError> {
         let table = self.namespace.table();
         if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
+    }
+
+    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
+    /// file. A shared mount returns `shared` instead.
+    fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
+        match (instance.xattrs(), self.mode) {
+            (true, _) => Ok(()),
+            (false, Mode::Single) => Err(FsError::NotSupported),
+            (false, Mode::Shared) => Err(shared),
+        }
     }
 }
 
@@ -118,7 +117,7 @@ impl FileSystem for Filesystem {
     type Handle = u64;
 
     fn init(&self, _capable: FsOptions) -> io::Result<FsOptions> {
-        // Not ASYNC_DIO: a direct reader then waits where no signal reaches it, until its deadline.
+        // Without ASYNC_DIO, which would make a direct read uninterruptible until its deadline.
         let wanted = FsOptions::ASYNC_READ
             | FsOptions::PARALLEL_DIROPS
             | FsOptions::BIG_WRITES
@@ -134,14 +133,14 @@ impl FileSystem for Filesystem {
             | FsOptions::HAS_RESEND
             // overlayfs finds the inode number of a copied-up file by a handle of its origin.
             | FsOptions::EXPORT_SUPPORT
-            // Who may read a file is for its access control list to say, too.
+            // Permission checks must honor ACLs.
             | FsOptions::POSIX_ACL;
         Ok(wanted)
     }
 
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
-        // Both come only for file handles. The second is for a directory without a name, which is never made.
+        // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never created.
         if name == "." || name == ".." {
             return Ok(if name == "." { self.resolve_handle(NodeId(parent)) } else { Err(FsError::Unmounted) }?);
         }
@@ -150,7 +149,7 @@ impl FileSystem for Filesystem {
             parent,
             |instance, mount, dir| match instance.bootstrap().lookup(dir, name)? {
                 Some(ino) => self.entry(instance, mount, ino),
-                // Node 0: the name is absent, and stays so.
+                // Node 0 is a negative entry.
                 None => Ok(Entry { entry_timeout: FOREVER, ..Entry::default() }),
             },
             |table, number| match table.node(NodeId(number)) {
@@ -175,12 +174,12 @@ impl FileSystem for Filesystem {
             node,
             |instance, mount, ino| {
                 let attr = instance.bootstrap().attr(ino)?;
-                // An image at `/` shows itself under node 1, where it may be replaced.
+                // An image at `/` appears as node 1, and may be replaced.
                 let timeout = if node == ROOT.0 && self.mode == Mode::Shared { Duration::ZERO } else { FOREVER };
                 Ok((stat_of(instance, NodeId::new(mount, ino), &attr), timeout))
             },
             |_, number| {
-                // Whoever looks after a dead daemon looks at its mount, and must not wait for the next one, which it would start.
+                // A supervisor stats the mount of a dead daemon before it starts the successor, so the root must stay cached.
                 let timeout = if number == ROOT.0 { FOREVER } else { Duration::ZERO };
                 Ok((pseudo_stat(number), timeout))
             },
@@ -203,7 +202,7 @@ impl FileSystem for Filesystem {
         _flags: u32,
         _fuse_flags: u32,
     ) -> io::Result<(Option<u64>, OpenOptions, Option<u32>)> {
-        // There is nothing to do for an open file, and the kernel never asks again.
+        // Open files have no state. After ENOSYS the kernel sends no more opens.
         Err(FsError::NotSupported.into())
     }
 
@@ -221,20 +220,20 @@ impl FileSystem for Filesystem {
     }
 
     fn statfs(&self, _ctx: &Context, node: u64) -> io::Result<statvfs64> {
-        let mut answer = empty_statvfs();
-        answer.f_namemax = 255;
-        answer.f_bsize = 512;
-        answer.f_frsize = 512;
+        let mut stats = empty_statvfs();
+        stats.f_namemax = 255;
+        stats.f_bsize = 512;
+        stats.f_frsize = 512;
         self.image(
             Op::Statfs,
             node,
             |instance, _, _| {
-                answer.f_files = instance.bootstrap().inode_count();
+                stats.f_files = instance.bootstrap().inode_count();
                 Ok(())
             },
             |_, _| Ok(()),
         )?;
-        Ok(answer)
+        Ok(stats)
     }
 
     fn getxattr(&self, _ctx: &Context, node: u64, name: &CStr, size: u32) -> io::Result<GetxattrReply> {
@@ -242,7 +241,7 @@ impl FileSystem for Filesystem {
             Op::Getxattr,
             node,
             |instance, _, ino| {
-                self.xattrs_on(&instance, FsError::NoAttribute)?;
+                self.require_xattrs(&instance, FsError::NoAttribute)?;
                 if self.mode == Mode::Single && !instance.any_xattrs() {
                     return Err(FsError::NotSupported);
                 }
@@ -254,9 +253,9 @@ impl FileSystem for Filesystem {
                     None => value,
                 };
                 match (size, u32::try_from(value.len()).map_err(|_| FsError::Range)?) {
-                    // The exact size: what a caller allocates and asks for again.
+                    // A query for the size.
                     (0, len) => Ok(GetxattrReply::Count(len)),
-                    (room, len) if room < len => Err(FsError::Range),
+                    (capacity, len) if capacity < len => Err(FsError::Range),
                     _ => Ok(GetxattrReply::Value(value)),
                 }
             },
@@ -273,7 +272,7 @@ impl FileSystem for Filesystem {
                 if self.mode == Mode::Shared && !instance.xattrs() {
                     return Ok(Vec::new());
                 }
-                self.xattrs_on(&instance, FsError::NotSupported)?;
+                self.require_xattrs(&instance, FsError::NotSupported)?;
                 let mut names = Vec::new();
                 for (name, _) in instance.bootstrap().xattrs(ino)? {
                     names.extend_from_slice(name.as_bytes());
@@ -285,7 +284,7 @@ impl FileSystem for Filesystem {
         )?;
         match (size, u32::try_from(names.len()).map_err(|_| FsError::Range)?) {
             (0, len) => Ok(ListxattrReply::Count(len)),
-            (room, len) if room < len => Err(FsError::Range.into()),
+            (capacity, len) if capacity < len => Err(FsError::Range.into()),
             _ => Ok(ListxattrReply::Names(names)),
         }
     }
@@ -313,16 +312,16 @@ impl FileSystem for Filesystem {
     ) -> io::Result<()> {
         let table = self.namespace.table();
         self.list(Op::Readdirplus, node, offset, |entry, id| {
-            // `.` and `..` have no attributes of their own here: the kernel knows them already.
-            let described = match entry.name {
+            // The kernel already has the attributes of `.` and `..`.
+            let attributes = match entry.name {
                 b"." | b".." => Entry::default(),
                 _ => self.pseudo_entry(&table, id)?,
             };
-            Ok(add_entry(entry, described)? > 0)
+            Ok(add_entry(entry, attributes)? > 0)
         })
     }
 
-    /// `lsattr` and `cp` ask for a file's flags, of which images have none.
+    /// `lsattr` and `cp` query a file's flags; images have none.
     fn ioctl(
         &self,
         _ctx: &Context,
@@ -333,7 +332,7 @@ impl FileSystem for Filesystem {
         _data: IoctlData<'_>,
         size: u32,
     ) -> io::Result<IoctlData<'_>> {
-        /// `struct fsxattr`, the larger of the two answers.
+        /// `struct fsxattr`, the larger of the two replies.
         static NO_FLAGS: [u8; 28] = [0; 28];
         // Type and number of FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR. The other bits differ between architectures.
         match (command as u16).to_be_bytes() {
@@ -367,7 +366,7 @@ impl FileSystem for Filesystem {
         Ok(())
     }
 
-    // The kernel keeps writers away from a read-only mount; these answers are for whoever remounts it.
+    // The kernel rejects writes on a read-only mount; these handlers cover a remount as read-write.
 
     fn setattr(
         &self,
@@ -460,17 +459,5 @@ impl FileSystem for Filesystem {
 
     fn removexattr(&self, _ctx: &Context, _node: u64, _name: &CStr) -> io::Result<()> {
         Err(FsError::ReadOnly.into())
-    }
-}
-
-impl Filesystem {
-    /// Fails if the image has no extended attributes to show. Where it is the only one the kernel is told not to
-    /// ask again, which saves overlayfs a question per file; among others it just has none.
-    fn xattrs_on(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
-        match (instance.xattrs(), self.mode) {
-            (true, _) => Ok(()),
-            (false, Mode::Single) => Err(FsError::NotSupported),
-            (false, Mode::Shared) => Err(shared),
-        }
     }
 }

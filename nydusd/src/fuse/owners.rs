@@ -1,9 +1,8 @@
-//! Whom files belong to in a container that has a user namespace.
+//! ID mapping of file owners, for containers with a user namespace.
 //!
-//! The image says ids of the container, the kernel wants those outside of it. Images are mounted once: in [`DIRECTORY`] each is found
-//! again under names that say how ids are mapped, `17~0-100000-65536` for `17`, and what is there is the same image with other owners.
-//! Nothing has to be mounted, remembered or unmounted for that. The directory is root's alone: who may choose the mapping may
-//! read everything.
+//! An image has the container's ids, and the kernel needs the host's. Each mounted image also appears in [`DIRECTORY`] under any name that
+//! encodes a mapping, such as `17~0-100000-65536` for `17`. Such a view needs no mount or unmount call. Only root may enter the directory,
+//! because a caller that chooses the mapping can read every file.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,16 +10,16 @@ use std::path::Path;
 
 use crate::sys::idmap;
 
-/// Where the images are that belong to others; beside those that are mounted in the root, and not listed there.
+/// The unlisted directory of ID-mapped views, in the root of the FUSE mount.
 pub const DIRECTORY: &str = ".userns";
 
-/// Stands for an id that has no place outside: the kernel shows nobody.
-const NOBODY: u32 = u32::MAX;
+/// Stands for an unmapped id, which the kernel shows as its overflow id.
+const UNMAPPED: u32 = u32::MAX;
 
-/// Longest name that the kernel takes.
-const LONGEST: usize = 255;
+/// The kernel's `NAME_MAX`.
+const MAX_NAME_LEN: usize = 255;
 
-/// Ids from `inner` on are those from `outer` on.
+/// Maps `size` container ids from `inner` to host ids from `outer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Range {
     inner: u32,
@@ -29,16 +28,16 @@ struct Range {
 }
 
 impl Range {
-    fn read(text: &str, separator: char) -> Option<Self> {
+    fn parse_with(text: &str, separator: char) -> Option<Self> {
         let mut numbers = text.split(separator).map(|number| number.parse::<u32>().ok());
         let (inner, outer, size) = (numbers.next()??, numbers.next()??, numbers.next()??);
-        // The highest id stands for none.
+        // `u32::MAX` is not a valid id.
         let fits = size > 0 && inner.checked_add(size).is_some() && outer.checked_add(size).is_some();
         (fits && numbers.next().is_none()).then_some(Self { inner, outer, size })
     }
 }
 
-/// How the ids of a user namespace are mapped.
+/// The uid and gid mappings of a user namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owners {
     users: Vec<Range>,
@@ -46,29 +45,26 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Reads mappings as containerd writes them: `inner:outer:size`, with commas between several. None if they are none, or if they
-    /// leave out root, to whom the root directory must belong.
+    /// Parses containerd's format: comma-separated `inner:outer:size`. Returns `None` if a mapping is invalid or omits root, which must own
+    /// the root directory.
     pub fn parse(users: &str, groups: &str) -> Option<Self> {
-        Self::read(users, groups, ',', ':')
+        Self::parse_with(users, groups, ',', ':')
     }
 
-    fn read(users: &str, groups: &str, between: char, within: char) -> Option<Self> {
+    fn parse_with(users: &str, groups: &str, between: char, within: char) -> Option<Self> {
         let ranges =
-            |text: &str| text.split(between).map(|range| Range::read(range, within)).collect::<Option<Vec<_>>>();
+            |text: &str| text.split(between).map(|range| Range::parse_with(range, within)).collect::<Option<Vec<_>>>();
         let owners = Self { users: ranges(users)?, groups: ranges(groups)? };
         let (user, group) = owners.root();
-        (user != NOBODY && group != NOBODY).then_some(owners)
+        (user != UNMAPPED && group != UNMAPPED).then_some(owners)
     }
 
-    /// Returns the user and the group outside that root is.
+    /// Returns the host uid and gid of the container's root.
     pub fn root(&self) -> (u32, u32) {
         (self.user(0), self.group(0))
     }
 
-    /// Mounts a directory of the local disk once more at `at`, read-only and with these owners.
-    ///
-    /// # Errors
-    /// When the kernel or the file system cannot.
+    /// Creates a read-only ID-mapped mount of a local directory. Fails if the kernel or the filesystem does not support that.
     pub fn mount(&self, source: &Path, at: &Path) -> io::Result<()> {
         let table = |ranges: &[Range]| -> String {
             ranges.iter().map(|Range { inner, outer, size }| format!("{inner} {outer} {size}\n")).collect()
@@ -76,7 +72,7 @@ impl Owners {
         idmap::attach(source, at, &table(&self.users), &table(&self.groups))
     }
 
-    /// Returns the name in [`DIRECTORY`] of the image that is mounted as `image`; none if it would be too long.
+    /// Returns the name in [`DIRECTORY`] of the view of `image`; `None` if it would be too long.
     pub fn name_of(&self, image: &str) -> Option<String> {
         let text = |ranges: &[Range]| {
             let ranges = ranges.iter().map(|Range { inner, outer, size }| format!("{inner}-{outer}-{size}"));
@@ -84,38 +80,38 @@ impl Owners {
         };
         let (users, groups) = (text(&self.users), text(&self.groups));
         let name = if users == groups { format!("{image}~{users}") } else { format!("{image}~{users}~{groups}") };
-        (name.len() <= LONGEST).then_some(name)
+        (name.len() <= MAX_NAME_LEN).then_some(name)
     }
 
-    /// Reads such a name; returns also how the image is called.
+    /// Parses the name of a view into the image's name and the mappings.
     pub(crate) fn of_name(name: &OsStr) -> Option<(&str, Self)> {
         let (image, mappings) = name.to_str()?.split_once('~')?;
         let (users, groups) = mappings.split_once('~').unwrap_or((mappings, mappings));
-        Some((image, Self::read(users, groups, '_', '-')?))
+        Some((image, Self::parse_with(users, groups, '_', '-')?))
     }
 
     pub(crate) fn user(&self, id: u32) -> u32 {
-        outside(&self.users, id)
+        to_host(&self.users, id)
     }
 
     pub(crate) fn group(&self, id: u32) -> u32 {
-        outside(&self.groups, id)
+        to_host(&self.groups, id)
     }
 
     /// Maps the ids in an extended attribute.
     pub(crate) fn attribute(&self, name: &[u8], mut value: Vec<u8>) -> Vec<u8> {
         match name {
             b"system.posix_acl_access" | b"system.posix_acl_default" => {
-                self.list(&mut value);
+                self.map_acl(&mut value);
                 value
             }
-            b"security.capability" => self.capability(value),
+            b"security.capability" => self.map_capability(value),
             _ => value,
         }
     }
 
-    /// Maps an access control list: a version, then tag, permissions and id of each entry, little-endian.
-    fn list(&self, value: &mut [u8]) {
+    /// Maps a POSIX ACL: a version, then tag, permissions and id of each entry, little-endian.
+    fn map_acl(&self, value: &mut [u8]) {
         const USER: u16 = 0x02;
         const GROUP: u16 = 0x08;
         let (entries, _) = value.get_mut(4..).unwrap_or_default().as_chunks_mut::<8>();
@@ -130,9 +126,9 @@ impl Owners {
         }
     }
 
-    /// Maps capabilities: those that say nothing of a namespace are good in the first one only, so they become those of the namespace
-    /// whose root is ours.
-    fn capability(&self, mut value: Vec<u8>) -> Vec<u8> {
+    /// Maps file capabilities. Versions 1 and 2 are valid only in the initial user namespace, so they become version 3 with the mapped root
+    /// id.
+    fn map_capability(&self, mut value: Vec<u8>) -> Vec<u8> {
         const VERSION: u32 = 0xff00_0000;
         const OF_NAMESPACE: u32 = 0x0300_0000;
         /// Version and flags, then two words of each set.
@@ -150,9 +146,9 @@ impl Owners {
     }
 }
 
-fn outside(ranges: &[Range], id: u32) -> u32 {
+fn to_host(ranges: &[Range], id: u32) -> u32 {
     let range = ranges.iter().find(|range| id.checked_sub(range.inner).is_some_and(|at| at < range.size));
-    range.map_or(NOBODY, |range| range.outer + (id - range.inner))
+    range.map_or(UNMAPPED, |range| range.outer + (id - range.inner))
 }
 
 #[cfg(test)]
@@ -162,11 +158,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_mapped_by_the_range_that_has_them() {
+    fn ids_map_by_range() {
         let owners = Owners::parse("0:100000:1000,1000:5:1", "0:7:1").unwrap();
         assert_eq!(owners.root(), (100_000, 7));
-        assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, NOBODY]);
-        assert_eq!([0, 1].map(|id| owners.group(id)), [7, NOBODY]);
+        assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, UNMAPPED]);
+        assert_eq!([0, 1].map(|id| owners.group(id)), [7, UNMAPPED]);
         for bad in ["", "0:1", "0:1:0", "1:1:5", "0:1:2:3", "0:4294967295:1", "0:1:4294967295", "0:1:2,", "a:b:c"] {
             assert_eq!(Owners::parse(bad, "0:1:9"), None, "{bad}");
             assert_eq!(Owners::parse("0:1:9", bad), None, "{bad}");
@@ -174,18 +170,18 @@ mod tests {
     }
 
     #[test]
-    fn attributes_that_name_ids_are_mapped() {
+    fn acl_and_capability_ids_are_mapped() {
         let owners = Owners::parse("0:100000:65536", "0:200000:65536").unwrap();
         let entry = |tag: u16, id: u32| [&tag.to_le_bytes()[..], &4_u16.to_le_bytes(), &id.to_le_bytes()].concat();
-        let list = |user: u32, group: u32| {
+        let acl = |user: u32, group: u32| {
             [&2_u32.to_le_bytes()[..], &entry(1, u32::MAX), &entry(2, user), &entry(8, group)].concat()
         };
-        assert_eq!(owners.attribute(b"system.posix_acl_access", list(1000, 50)), list(101_000, 200_050));
-        assert_eq!(owners.attribute(b"user.any", list(1000, 50)), list(1000, 50));
+        assert_eq!(owners.attribute(b"system.posix_acl_access", acl(1000, 50)), acl(101_000, 200_050));
+        assert_eq!(owners.attribute(b"user.any", acl(1000, 50)), acl(1000, 50));
         let sets = [7_u32, 0, 1, 0].map(u32::to_le_bytes).concat();
         let of_host = [&0x0200_0001_u32.to_le_bytes()[..], &sets].concat();
-        let of_ours = [&0x0300_0001_u32.to_le_bytes()[..], &sets, &100_000_u32.to_le_bytes()].concat();
-        assert_eq!(owners.attribute(b"security.capability", of_host), of_ours);
+        let of_namespace = [&0x0300_0001_u32.to_le_bytes()[..], &sets, &100_000_u32.to_le_bytes()].concat();
+        assert_eq!(owners.attribute(b"security.capability", of_host), of_namespace);
         for odd in [vec![], vec![1, 2], vec![0, 0, 0, 2, 9]] {
             assert_eq!(owners.attribute(b"security.capability", odd.clone()), odd);
             owners.attribute(b"system.posix_acl_access", odd);
@@ -194,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_gives_back_its_image_and_its_mapping(outer in 0_u32..1 << 30, size in 1_u32..1 << 30, groups: bool) {
+        fn view_name_round_trips(outer in 0_u32..1 << 30, size in 1_u32..1 << 30, groups: bool) {
             let users = format!("0:{outer}:{size},{size}:1:1");
             let owners = Owners::parse(&users, if groups { "0:1:9" } else { &users }).unwrap();
             let name = owners.name_of("17").unwrap();
@@ -203,13 +199,13 @@ mod tests {
         }
 
         #[test]
-        fn any_name_is_one_or_none(name in "\\PC{0,40}") {
+        fn arbitrary_name_never_panics(name in "\\PC{0,40}") {
             Owners::of_name(OsStr::new(&name));
         }
     }
 
     #[test]
-    fn a_name_that_the_kernel_would_not_take_is_none() {
+    fn overlong_view_name_is_rejected() {
         let many = (0..20).map(|at| format!("{at}:{at}:1")).collect::<Vec<_>>().join(",");
         assert_eq!(
             Owners::parse(&many, &many).unwrap().name_of("1").map(|name| name.len()),

@@ -1,19 +1,18 @@
-//! The kernel's requests, in memory that outlives this process.
+//! FUSE requests in shared memory that outlives this process.
 //!
-//! The kernel forgets a request once it was read: if the server dies before it answers, the reader waits for ever. So each serving thread
-//! reads into a slot of shared memory and marks the slot when the answer is written. A successor that is handed the connection and the
-//! memory answers what is left there. [`failover`](crate::failover) says who hands it over.
+//! The kernel does not resend a request that was read: if the server dies before it replies, the reader hangs. So each thread reads into a
+//! slot of shared memory and marks the slot after the reply. A successor receives the connection and the memory through
+//! [`failover`](crate::failover), and answers the unmarked slots.
 //!
 //! | layout | slots | connection |
 //! | --- | --- | --- |
-//! | 1 | 1,024. A server of layout 2 adds more behind them, and its holder takes them back before a server of layout 1 follows | no file handles |
+//! | 1 | 1,024. A server of layout 2 adds more, and its holder vacates them before it starts a server of layout 1 | no file handles |
 //! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
 //!
 //! A connection keeps the layout of the server that mounted it.
 //!
-//! Rules that were learned from lost requests: a slot's page is written before the kernel is asked for a request, since the kernel cannot
-//! bring it in for a process that is being killed; the request is never changed in its slot; a reply is written from memory that is
-//! present for the same reason.
+//! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's page is touched before
+//! the read, and a reply is written from resident memory. A request is never modified in its slot.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,49 +29,48 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
-/// Slots that every layout has. Blocks count from 1, behind the head.
+/// The slots of every layout. Block 0 is the header.
 const BASE_SLOTS: usize = 1024;
 
-/// All slots: for the 65,535 requests that the kernel reads ahead, and as many readers. Only those in use take memory.
-const SLOTS: usize = (1 << 17) - 1;
+/// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
+const MAX_SLOTS: usize = (1 << 17) - 1;
 
-/// The versions of all that a successor reads: the slots, and the documents.
+/// The versions of the failover state: the slots and the documents.
 pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
 /// See [`LAYOUT_1`].
 pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
 
-/// A request is given up when its servers died so often: a death by a fault counts [`FAULT`], one by a kill counts 1.
-const MOST_DEATHS: u64 = 20;
-/// See [`MOST_DEATHS`].
-const FAULT: u64 = 4;
+/// A request fails once its servers' deaths add up to this. A crash counts [`CRASH_WEIGHT`], a kill counts 1.
+const MAX_DEATHS: u64 = 20;
+const CRASH_WEIGHT: u64 = 4;
 
-/// Words of the first block.
-mod head {
+/// Words of the header block.
+mod header {
     pub(super) const LAYOUT: usize = 0;
-    /// How long the slowest request may take, in milliseconds.
-    pub(super) const PATIENCE: usize = 1;
-    /// Which of the two documents counts (1 or 2; 0: none), and their lengths.
+    /// The longest request deadline, in milliseconds.
+    pub(super) const DEADLINE: usize = 1;
+    /// The current document (1 or 2; 0 for none), and the lengths of both.
     pub(super) const DOCUMENT: usize = 2;
     pub(super) const LENGTHS: [usize; 2] = [3, 4];
-    /// When the server last showed that it is not stopped.
-    pub(super) const PULSE: usize = 5;
+    /// The time of the server's last heartbeat.
+    pub(super) const HEARTBEAT: usize = 5;
     /// The highest block that may hold a request; 0 in layout 1.
     pub(super) const HIGHEST: usize = 6;
 }
 
-/// Words behind a request.
+/// Words after the request in each slot.
 mod word {
-    /// The request that was answered last.
+    /// The id of the last answered request.
     pub(super) const ANSWERED: usize = 0;
-    /// The request whose reader got a signal.
+    /// The id of the request whose reader got a signal.
     pub(super) const INTERRUPTED: usize = 1;
-    /// When it was read, in milliseconds of the monotonic clock; 0 while it is parked.
+    /// The time of the read, in milliseconds of the monotonic clock; 0 while the request is parked.
     pub(super) const SINCE: usize = 2;
-    /// See [`super::MOST_DEATHS`].
+    /// See [`super::MAX_DEATHS`].
     pub(super) const DEATHS: usize = 3;
 }
 
-/// Where the two documents begin in the file. Both grow as they need; memory is used by what is written.
+/// File offsets of the two documents. The file is sparse, so only written bytes take memory.
 const DOCUMENTS: [u64; 2] = [1 << 30, 2 << 30];
 
 /// The slots of one connection.
@@ -81,23 +79,23 @@ pub(crate) struct Requests {
     memory: Shared,
     free: Mutex<Free>,
     freed: Condvar,
-    /// One document is written at a time.
+    /// Serializes writes of documents.
     writing: Mutex<()>,
 }
 
-/// The slots that can be taken, the lowest first.
+/// The free slots, allocated lowest first.
 #[derive(Debug)]
 struct Free {
-    used_before: BinaryHeap<Reverse<usize>>,
-    /// The first block of those that were never used.
+    recycled: BinaryHeap<Reverse<usize>>,
+    /// The first block that was never used.
     next: usize,
-    /// The last block that a successor is sure to look at.
+    /// The last block that every possible successor reads.
     limit: usize,
 }
 
-/// A slot that belongs to one thread, or to a parked read. Free again when dropped.
+/// A slot of shared memory, owned by a thread or a parked read. Freed when dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct SharedSlot {
     requests: Arc<Requests>,
     block: usize,
 }
@@ -105,63 +103,56 @@ pub(crate) struct Place {
 /// A request that a dead server left unanswered.
 #[derive(Debug)]
 pub(crate) struct Unanswered {
-    pub(crate) place: Place,
+    pub(crate) shared_slot: SharedSlot,
     pub(crate) request: Box<[u8; REQUEST]>,
     /// Its reader got a signal.
     pub(crate) interrupted: bool,
-    /// Too many servers died with it.
-    pub(crate) hopeless: bool,
+    /// Too many servers died with this request pending.
+    pub(crate) poisoned: bool,
 }
 
 impl Requests {
-    /// Makes free slots.
-    ///
-    /// # Errors
-    /// When there is no memory for them.
     pub(crate) fn new() -> io::Result<Self> {
-        let memory = Shared::new(SLOTS + 1)?;
-        memory.word(0, head::LAYOUT).store(LAYOUT, Release);
-        Ok(Self::with(memory, Free { used_before: BinaryHeap::new(), next: 1, limit: SLOTS }))
+        let memory = Shared::new(MAX_SLOTS + 1)?;
+        memory.word(0, header::LAYOUT).store(LAYOUT, Release);
+        Ok(Self::with(memory, Free { recycled: BinaryHeap::new(), next: 1, limit: MAX_SLOTS }))
     }
 
     fn with(memory: Shared, free: Free) -> Self {
         Self { memory, free: Mutex::new(free), freed: Condvar::new(), writing: Mutex::default() }
     }
 
-    /// Takes over the slots of a server that is dead; returns its requests, the oldest first.
-    ///
-    /// # Errors
-    /// When the file is of another version.
+    /// Takes over the slots of a dead server and returns its requests, oldest first. Fails for an unknown layout.
     pub(crate) fn inherit(file: File, by_fault: bool) -> io::Result<(Arc<Self>, Vec<Unanswered>)> {
         let memory = Self::open(file)?;
-        let mut open = settle(&memory);
+        let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
-        let limit = if memory.word(0, head::LAYOUT).load(Acquire) == LAYOUT { SLOTS } else { BASE_SLOTS };
-        let free = Free { used_before: unused.map(Reverse).collect(), next: highest + 1, limit };
-        memory.word(0, head::HIGHEST).store(highest as u64, Release);
-        discard(&memory, highest.max(BASE_SLOTS) + 1..SLOTS + 1)?;
+        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT { MAX_SLOTS } else { BASE_SLOTS };
+        let free = Free { recycled: unused.map(Reverse).collect(), next: highest + 1, limit };
+        memory.word(0, header::HIGHEST).store(highest as u64, Release);
+        discard(&memory, highest.max(BASE_SLOTS) + 1..MAX_SLOTS + 1)?;
         open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
         let requests = Arc::new(Self::with(memory, free));
         let open = open.into_iter().map(|block| {
             let (memory, mut request) = (&requests.memory, Box::new([0; REQUEST]));
             memory.copy(block, &mut request);
-            let death = if by_fault { FAULT } else { 1 };
+            let death = if by_fault { CRASH_WEIGHT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
             let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);
-            // The read's deadline begins anew.
+            // The read's deadline restarts.
             memory.word(block, word::SINCE).store(now(), Release);
-            let place = Place { requests: requests.clone(), block };
-            Unanswered { place, request, interrupted, hopeless: deaths >= MOST_DEATHS }
+            let shared_slot = SharedSlot { requests: requests.clone(), block };
+            Unanswered { shared_slot, request, interrupted, poisoned: deaths >= MAX_DEATHS }
         });
         let open = open.collect();
         Ok((requests, open))
     }
 
     fn open(file: File) -> io::Result<Shared> {
-        // The file of layout 1 is long enough, too: its documents lie behind all slots.
-        let memory = Shared::map(file, SLOTS + 1)?;
-        match memory.word(0, head::LAYOUT).load(Acquire) {
+        // A file of layout 1 is long enough too: its documents come after all slots.
+        let memory = Shared::map(file, MAX_SLOTS + 1)?;
+        match memory.word(0, header::LAYOUT).load(Acquire) {
             LAYOUT | LAYOUT_1 => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -170,14 +161,13 @@ impl Requests {
         }
     }
 
-    /// Returns the layout of the connection.
     pub(crate) fn layout(&self) -> u64 {
-        self.memory.word(0, head::LAYOUT).load(Acquire)
+        self.memory.word(0, header::LAYOUT).load(Acquire)
     }
 
-    /// Lets all slots be used on a connection of layout 1. Its holder must know of them.
+    /// Enables all slots on a connection of layout 1. The holder must support them.
     pub(crate) fn extend(&self) {
-        self.free().limit = SLOTS;
+        self.free().limit = MAX_SLOTS;
         self.freed.notify_all();
     }
 
@@ -185,22 +175,21 @@ impl Requests {
         self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the file, to be handed over.
     pub(crate) fn file(&self) -> &File {
         self.memory.file()
     }
 
-    /// Takes a slot; waits if none is free.
-    pub(crate) fn take(self: &Arc<Self>) -> Place {
+    /// Allocates a slot; blocks if none is free.
+    pub(crate) fn take(self: &Arc<Self>) -> SharedSlot {
         let mut free = self.free();
         let block = loop {
-            match free.used_before.peek() {
+            match free.recycled.peek() {
                 Some(&Reverse(block)) if block <= free.limit => {
-                    free.used_before.pop();
+                    free.recycled.pop();
                     break block;
                 }
                 _ if free.next <= free.limit => {
-                    self.memory.word(0, head::HIGHEST).store(free.next as u64, Release);
+                    self.memory.word(0, header::HIGHEST).store(free.next as u64, Release);
                     free.next += 1;
                     break free.next - 1;
                 }
@@ -211,36 +200,36 @@ impl Requests {
         if let Err(error) = self.memory.pin(block) {
             tracing::debug!(%error, "cannot lock a request slot in memory");
         }
-        Place { requests: self.clone(), block }
+        SharedSlot { requests: self.clone(), block }
     }
 
-    /// Writes a document that a successor [reads](Self::document), in the place of the last one.
+    /// Atomically replaces the [document](Self::document) for a successor.
     pub(crate) fn write_document(&self, bytes: &[u8]) -> io::Result<()> {
-        let _one = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = self.memory.word(0, head::DOCUMENT);
+        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.memory.word(0, header::DOCUMENT);
         let next = usize::from(current.load(Acquire) == 1);
         if bytes.len() as u64 > DOCUMENTS[0] {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         self.file().write_all_at(bytes, DOCUMENTS[next])?;
-        self.memory.word(0, head::LENGTHS[next]).store(bytes.len() as u64, Release);
+        self.memory.word(0, header::LENGTHS[next]).store(bytes.len() as u64, Release);
         current.store(next as u64 + 1, Release);
         let (old, length) = (DOCUMENTS[1 - next], DOCUMENTS[0]);
         let (old, length) = (i64::try_from(old).unwrap_or(i64::MAX), i64::try_from(length).unwrap_or(i64::MAX));
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        // It may hold credentials, and takes memory.
+        // The old document takes memory and may hold credentials.
         fallocate(self.file(), flags, old, length).map_err(io::Error::from)
     }
 
     /// Returns the document; empty if there is none.
     pub(crate) fn document(&self) -> io::Result<Vec<u8>> {
         let Some(which) =
-            usize::try_from(self.memory.word(0, head::DOCUMENT).load(Acquire)).unwrap_or(0).checked_sub(1)
+            usize::try_from(self.memory.word(0, header::DOCUMENT).load(Acquire)).unwrap_or(0).checked_sub(1)
         else {
             return Ok(Vec::new());
         };
         let lost = || io::Error::new(io::ErrorKind::InvalidData, "saved state of the previous nydusd not found");
-        let (from, length) = DOCUMENTS.get(which).zip(head::LENGTHS.get(which)).ok_or_else(lost)?;
+        let (from, length) = DOCUMENTS.get(which).zip(header::LENGTHS.get(which)).ok_or_else(lost)?;
         let length = self.memory.word(0, *length).load(Acquire);
         let length = usize::try_from(length).ok().filter(|length| *length as u64 <= DOCUMENTS[0]).ok_or_else(lost)?;
         let mut bytes = vec![0; length];
@@ -248,18 +237,17 @@ impl Requests {
         Ok(bytes)
     }
 
-    /// Shows that this process is not stopped.
-    pub(crate) fn beat(&self) {
-        self.memory.word(0, head::PULSE).store(now(), Release);
+    pub(crate) fn heartbeat(&self) {
+        self.memory.word(0, header::HEARTBEAT).store(now(), Release);
     }
 
-    /// Says how long the slowest request may take.
-    pub(crate) fn be_patient(&self, milliseconds: u64) {
-        self.memory.word(0, head::PATIENCE).fetch_max(milliseconds, AcqRel);
+    /// Raises the time after which the holder considers a request overdue.
+    pub(crate) fn raise_deadline(&self, milliseconds: u64) {
+        self.memory.word(0, header::DEADLINE).fetch_max(milliseconds, AcqRel);
     }
 }
 
-/// Looks at the requests of a server that it does not serve.
+/// The holder's view of the request memory.
 #[derive(Debug)]
 pub(crate) struct Observer(Shared);
 
@@ -268,19 +256,15 @@ impl Observer {
         Requests::open(file).map(Self)
     }
 
-    /// Returns the layout of the connection.
     pub(crate) fn layout(&self) -> u64 {
-        self.0.word(0, head::LAYOUT).load(Acquire)
+        self.0.word(0, header::LAYOUT).load(Acquire)
     }
 
-    /// Puts the requests of a dead server where a successor of layout 1 finds them: into its slots or, if they are too many, back
-    /// into the kernel's queue.
-    ///
-    /// # Errors
-    /// When they are too many, and the kernel is older than 6.9. Nothing is lost then.
+    /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do not fit, back into
+    /// the kernel's queue. The latter fails before Linux 6.9, without losing a request.
     pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
         const RESEND: i32 = 7;
-        let (memory, open) = (&self.0, settle(&self.0));
+        let (memory, open) = (&self.0, scan_pending(&self.0));
         if open.len() <= BASE_SLOTS {
             let unused = (1..=BASE_SLOTS).filter(|block| open.binary_search(block).is_err());
             for (from, to) in open.iter().filter(|block| **block > BASE_SLOTS).zip(unused) {
@@ -293,30 +277,29 @@ impl Observer {
             device.write_all(&[&length.to_ne_bytes()[..], &RESEND.to_ne_bytes(), &[0; 8]].concat())?;
             discard(memory, 1..BASE_SLOTS + 1)?;
         }
-        discard(memory, BASE_SLOTS + 1..SLOTS + 1)
+        discard(memory, BASE_SLOTS + 1..MAX_SLOTS + 1)
     }
 
-    /// Returns what changes as long as the server is not stopped.
-    pub(crate) fn pulse(&self) -> u64 {
-        self.0.word(0, head::PULSE).load(Acquire)
+    pub(crate) fn last_heartbeat(&self) -> u64 {
+        self.0.word(0, header::HEARTBEAT).load(Acquire)
     }
 
-    /// Returns for how many milliseconds a request is overdue; 0 if none is.
+    /// Returns by how many milliseconds the oldest request is overdue, or 0.
     pub(crate) fn overdue(&self) -> u64 {
-        let patience = self.0.word(0, head::PATIENCE).load(Acquire);
+        let deadline = self.0.word(0, header::DEADLINE).load(Acquire);
         let now = now();
         let late = |block| {
             let unique = self.0.unique(block).load(Acquire);
             let since = self.0.word(block, word::SINCE).load(Acquire);
             let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
-            if waits { now.saturating_sub(since.saturating_add(patience)) } else { 0 }
+            if waits { now.saturating_sub(since.saturating_add(deadline)) } else { 0 }
         };
-        if patience == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
+        if deadline == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
     }
 }
 
-impl Place {
-    /// Waits for a request of the kernel; `rest` takes what the slot has no room for. Returns its whole length.
+impl SharedSlot {
+    /// Reads a request from the kernel and returns its full length. Bytes that do not fit the slot go to `rest`.
     pub(crate) fn receive(&self, device: &File, rest: &mut [u8], request: &mut [u8; REQUEST]) -> Result<usize, Errno> {
         let memory = &self.requests.memory;
         memory.word(self.block, word::SINCE).store(0, Relaxed);
@@ -327,39 +310,39 @@ impl Place {
         Ok(length)
     }
 
-    /// Notes that a request needs nothing more.
+    /// Marks a request as answered.
     pub(crate) fn answered(&self, unique: u64) {
         self.requests.memory.word(self.block, word::ANSWERED).store(unique, Release);
     }
 
-    /// Stops the clock by which the holder finds hung requests, or starts it anew.
+    /// Stops or restarts the timer with which the holder detects hung requests.
     pub(crate) fn park(&self, parked: bool) {
         self.requests.memory.word(self.block, word::SINCE).store(if parked { 0 } else { now() }, Release);
     }
 
-    /// Notes that the reader of a request got a signal.
+    /// Records that the reader of a request got a signal.
     pub(crate) fn interrupted(&self, unique: u64) {
         self.requests.memory.word(self.block, word::INTERRUPTED).store(unique, Release);
     }
 }
 
-impl Drop for Place {
+impl Drop for SharedSlot {
     fn drop(&mut self) {
         if self.block > BASE_SLOTS
             && let Err(error) = discard(&self.requests.memory, self.block..self.block + 1)
         {
             tracing::debug!(%error, "cannot free the memory of a request slot");
         }
-        self.requests.free().used_before.push(Reverse(self.block));
+        self.requests.free().recycled.push(Reverse(self.block));
         self.requests.freed.notify_one();
     }
 }
 
-/// Carries out the requests of a dead server that take no reply; returns the blocks of the others, in order.
-fn settle(memory: &Shared) -> Vec<usize> {
-    let highest = usize::try_from(memory.word(0, head::HIGHEST).load(Acquire)).unwrap_or(SLOTS);
+/// Processes a dead server's requests that take no reply; returns the blocks of the others, in order.
+fn scan_pending(memory: &Shared) -> Vec<usize> {
+    let highest = usize::try_from(memory.word(0, header::HIGHEST).load(Acquire)).unwrap_or(MAX_SLOTS);
     let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
-    for block in 1..=highest.clamp(BASE_SLOTS, SLOTS) {
+    for block in 1..=highest.clamp(BASE_SLOTS, MAX_SLOTS) {
         let unique = memory.unique(block).load(Acquire);
         if unique != 0 && unique != memory.word(block, word::ANSWERED).load(Acquire) {
             memory.copy(block, &mut request);
@@ -384,7 +367,7 @@ fn settle(memory: &Shared) -> Vec<usize> {
     open
 }
 
-/// Gives the memory of blocks back; they read as free slots afterwards.
+/// Releases the memory of blocks, which then read as free slots.
 fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
     if blocks.is_empty() {
         return Ok(());
@@ -393,17 +376,16 @@ fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
     Ok(fallocate(memory.file(), flags, (blocks.start * BLOCK) as i64, (blocks.len() * BLOCK) as i64)?)
 }
 
-/// Returns the request that an interruption is about.
+/// Returns the id of the request that an interrupt targets.
 pub(crate) fn interrupted_by(interruption: &[u8]) -> Option<u64> {
     interruption.get(size_of::<InHeader>()..)?.first_chunk().copied().map(u64::from_ne_bytes)
 }
 
-/// Whether the kernel expects no reply to such a request.
 pub(crate) fn takes_no_reply(opcode: u32) -> bool {
     [Opcode::Forget, Opcode::BatchForget, Opcode::Interrupt].iter().any(|other| *other as u32 == opcode)
 }
 
-/// Returns the monotonic time in milliseconds: it is the same for all processes, and never 0.
+/// Returns the monotonic time in milliseconds, which all processes share. Never 0.
 fn now() -> u64 {
     let now =
         clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |time| time.tv_sec() * 1000 + time.tv_nsec() / 1_000_000);
@@ -414,12 +396,12 @@ fn now() -> u64 {
 mod tests {
     use super::*;
 
-    /// Takes slots and puts a read into each.
-    fn fill(requests: &Arc<Requests>, count: usize) -> Vec<Place> {
-        let fill = |place: &Place| {
-            let at = (place.block * BLOCK) as u64;
+    /// Allocates slots and puts a read into each.
+    fn fill(requests: &Arc<Requests>, count: usize) -> Vec<SharedSlot> {
+        let fill = |shared_slot: &SharedSlot| {
+            let at = (shared_slot.block * BLOCK) as u64;
             requests.file().write_all_at(&(Opcode::Read as u32).to_ne_bytes(), at + 4).unwrap();
-            requests.memory.unique(place.block).store(2 * place.block as u64, Release);
+            requests.memory.unique(shared_slot.block).store(2 * shared_slot.block as u64, Release);
         };
         std::iter::repeat_with(|| requests.take()).take(count).inspect(fill).collect()
     }
@@ -427,37 +409,37 @@ mod tests {
     fn inherited(requests: &Requests) -> Vec<(usize, u64, bool)> {
         let (successor, open) = Requests::inherit(requests.file().try_clone().unwrap(), false).unwrap();
         let describe = |left: &Unanswered| {
-            (left.place.block, successor.memory.unique(left.place.block).load(Acquire), left.interrupted)
+            (left.shared_slot.block, successor.memory.unique(left.shared_slot.block).load(Acquire), left.interrupted)
         };
         let found = open.iter().map(describe).collect();
-        // As if it were killed.
+        // Simulates a kill.
         std::mem::forget(open);
         found
     }
 
     #[test]
-    fn requests_beyond_the_base_slots_are_inherited_and_narrowed() {
+    fn extended_slots_are_inherited_and_narrowed() {
         let requests = Arc::new(Requests::new().unwrap());
-        let places = fill(&requests, 3000);
-        places[2999].interrupted(6000);
+        let slots = fill(&requests, 3000);
+        slots[2999].interrupted(6000);
         let observer = Observer::new(requests.file().try_clone().unwrap()).unwrap();
-        // A kernel that cannot send requests again.
+        // Simulates a kernel that cannot resend requests.
         let device = File::options().write(true).open("/dev/full").unwrap();
         assert!(observer.narrow(&device).is_err());
         assert_eq!(inherited(&requests).len(), 3000);
-        places[1..2998].iter().for_each(|place| place.answered(2 * place.block as u64));
+        slots[1..2998].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
         observer.narrow(&device).unwrap();
         assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
     }
 
     #[test]
-    fn a_request_is_given_up_after_five_crashes_or_twenty_kills() {
+    fn request_fails_after_repeated_deaths() {
         for (by_fault, limit) in [(true, 5), (false, 20)] {
             let first = Requests::new().unwrap();
             first.memory.unique(1).store(2, Release);
             for death in 1..=limit {
                 let (_successor, open) = Requests::inherit(first.file().try_clone().unwrap(), by_fault).unwrap();
-                assert_eq!((open.len(), open[0].hopeless), (1, death == limit), "death {death} of {limit}");
+                assert_eq!((open.len(), open[0].poisoned), (1, death == limit), "death {death} of {limit}");
             }
         }
     }

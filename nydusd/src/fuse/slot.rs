@@ -1,17 +1,16 @@
-//! The requests that are being served, for interruptions and for the API.
+//! The requests in progress, for interrupts and for the API.
 //!
-//! A thread writes down the request that it serves in its slot. A read that is parked keeps the slot, and the thread takes another. All
-//! writes are plain atomics: nothing here slows a request down.
+//! A thread records its current request in its slot, with plain atomic stores. A parked read keeps the slot, and the thread takes another.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::requests::Place;
+use super::requests::SharedSlot;
 use crate::api::types::Inflight;
 
-/// One request.
+/// One request in progress.
 #[derive(Debug, Default)]
 pub struct Slot {
     unique: AtomicU64,
@@ -19,12 +18,11 @@ pub struct Slot {
     opcode: AtomicU32,
     since: AtomicU64,
     interrupted: AtomicU64,
-    /// Where the request stands, if a successor could find it there.
-    place: Option<Place>,
+    /// The request's copy in shared memory, if failover is possible.
+    shared_slot: Option<SharedSlot>,
 }
 
 impl Slot {
-    /// Writes down a request.
     pub(crate) fn begin(&self, unique: u64, opcode: u32, node: u64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         self.opcode.store(opcode, Ordering::Relaxed);
@@ -33,24 +31,23 @@ impl Slot {
         self.unique.store(unique, Ordering::Release);
     }
 
-    /// Crosses out a request that was answered.
+    /// Marks a request as answered.
     pub(crate) fn end(&self, unique: u64) {
         self.unique.store(0, Ordering::Release);
-        if let Some(place) = &self.place {
-            place.answered(unique);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.answered(unique);
         }
     }
 
-    /// Says whether the request is parked. The holder sees no hang in one that is.
+    /// Marks the request as parked or not. The holder never counts a parked request as hung.
     pub(crate) fn park(&self, parked: bool) {
-        if let Some(place) = &self.place {
-            place.park(parked);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.park(parked);
         }
     }
 
-    /// Returns where the request stands in shared memory.
-    pub(crate) fn place(&self) -> Option<&Place> {
-        self.place.as_ref()
+    pub(crate) fn shared_slot(&self) -> Option<&SharedSlot> {
+        self.shared_slot.as_ref()
     }
 
     /// Returns whether the reader of the request `unique` got a signal.
@@ -58,42 +55,40 @@ impl Slot {
         self.interrupted.load(Ordering::Acquire) == unique
     }
 
-    /// Notes such a signal; returns whether the request is this slot's.
+    /// Records a signal if the request is in this slot, and returns whether it is.
     pub(crate) fn interrupt(&self, unique: u64) -> bool {
         if self.unique.load(Ordering::Acquire) != unique {
             return false;
         }
-        if let Some(place) = &self.place {
-            place.interrupted(unique);
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.interrupted(unique);
         }
         self.interrupted.store(unique, Ordering::Release);
         true
     }
 }
 
-/// The slots of a session, by their addresses. Cheap to clone.
+/// The slots of a session, keyed by address. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
-    /// Adds a slot, for requests that are read into `place`.
-    pub(crate) fn add(&self, place: Option<Place>) -> Arc<Slot> {
-        let slot = Arc::new(Slot { place, ..Slot::default() });
+    pub(crate) fn add(&self, shared_slot: Option<SharedSlot>) -> Arc<Slot> {
+        let slot = Arc::new(Slot { shared_slot, ..Slot::default() });
         self.lock().insert(Arc::as_ptr(&slot).addr(), slot.clone());
         slot
     }
 
-    /// Removes a slot that is not used any more.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
         self.lock().remove(&Arc::as_ptr(slot).addr());
     }
 
-    /// Interrupts the request `unique`; returns whether it is being served.
+    /// Interrupts the request `unique`; returns whether it is in progress.
     pub(crate) fn interrupt(&self, unique: u64) -> bool {
         self.lock().values().any(|slot| slot.interrupt(unique))
     }
 
-    /// Returns the requests that are being served.
+    /// Returns the requests in progress.
     pub fn inflight(&self) -> Vec<Inflight> {
         let busy = |slot: &Arc<Slot>| {
             let unique = slot.unique.load(Ordering::Acquire);
@@ -117,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_request_is_interrupted() {
+    fn interrupt_hits_only_its_request() {
         let slots = Slots::default();
         let slot = slots.add(None);
         slot.begin(6, 15, 1);

@@ -1,4 +1,4 @@
-//! The kernel's side of a mount: attaching the device, detaching it, finding it in the mount table.
+//! Mounting and unmounting FUSE, and reading the mount table.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -10,20 +10,18 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{getgid, getuid};
 
-/// Pages that a request or a reply has at most: what the FUSE library tells the kernel when they meet.
+/// The maximum pages of a request or reply, which the FUSE library announces in its INIT reply.
 const PAGES: usize = 256;
 
-/// What the kernel may read at once, in bytes, however large its pages are: 1 MiB, and the header's page that the options of such mounts
-/// have always counted in.
-const MOST_READ: usize = (1 << 20) + 4096;
+/// The `max_read` mount option for any page size: 1 MiB and, as upstream, one page for the header.
+const MAX_READ: usize = (1 << 20) + 4096;
 
-/// Returns the size in bytes of a buffer for requests and replies, with their headers, on a kernel with such pages. One with a smaller
-/// buffer gets no request at all.
+/// Returns the buffer size for requests and replies with their headers. The kernel rejects reads into a smaller buffer.
 pub(crate) fn buffer(page: usize) -> usize {
     (PAGES + 1) * page
 }
 
-/// Mounts a FUSE filesystem at `mountpoint` and returns its end of the connection.
+/// Mounts a FUSE filesystem at `mountpoint` and returns the device.
 pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
     let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
@@ -31,7 +29,7 @@ pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
         flags |= MsFlags::MS_RDONLY;
     }
     let options = format!(
-        "default_permissions,fd={},rootmode=40000,user_id={},group_id={},max_read={MOST_READ},allow_other",
+        "default_permissions,fd={},rootmode=40000,user_id={},group_id={},max_read={MAX_READ},allow_other",
         device.as_raw_fd(),
         getuid(),
         getgid(),
@@ -40,34 +38,33 @@ pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
     Ok(device)
 }
 
-/// Takes the mount out of the tree; it ends when the last user is gone.
+/// Unmounts lazily: the filesystem lives until its last user is gone.
 pub(crate) fn detach(mountpoint: &Path) -> io::Result<()> {
     Ok(umount2(mountpoint, MntFlags::MNT_DETACH)?)
 }
 
-/// What the mount table says of the uppermost mount at a place.
+/// The mount table's entry for the topmost mount at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mounted {
     /// `major:minor` of the filesystem.
     pub(crate) device: String,
-    /// Type of the filesystem.
     pub(crate) fstype: String,
 }
 
-/// Looks `mountpoint` up in the mount table, without touching the mount (a dead one would answer with an error).
+/// Looks `mountpoint` up in the mount table without accessing the mount, which fails if its server is dead.
 pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mounted>> {
     Ok(find(&std::fs::read("/proc/self/mountinfo")?, &resolved(mountpoint)))
 }
 
-/// The table has no symbolic links. What is mounted cannot be asked, but the way to it can.
+/// Resolves symbolic links, as the mount table does, without accessing the mount itself.
 fn resolved(mountpoint: &Path) -> PathBuf {
-    let place = std::fs::read_link(mountpoint).map_or_else(
+    let path = std::fs::read_link(mountpoint).map_or_else(
         |_| mountpoint.to_owned(),
         |target| mountpoint.parent().map_or_else(|| target.clone(), |parent| parent.join(&target)),
     );
-    match (place.parent().and_then(|parent| parent.canonicalize().ok()), place.file_name()) {
+    match (path.parent().and_then(|parent| parent.canonicalize().ok()), path.file_name()) {
         (Some(parent), Some(name)) => parent.join(name),
-        _ => place,
+        _ => path,
     }
 }
 
@@ -75,8 +72,8 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     table.split(|&byte| byte == b'\n').rev().find_map(|line| {
         let mut fields = line.split(|&byte| byte == b' ');
         let device = fields.nth(2)?;
-        let place = unescape(fields.nth(1)?);
-        if place != mountpoint {
+        let path = unescape(fields.nth(1)?);
+        if path != mountpoint {
             return None;
         }
         let fstype = fields.skip_while(|field| *field != b"-").nth(1)?;
@@ -85,15 +82,15 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     })
 }
 
-/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay keeps no mount
-/// busy, so only the tables tell.
-pub(crate) fn is_below_an_overlay(mountpoint: &Path) -> io::Result<bool> {
+/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay does not keep a
+/// mount busy, so the mount tables must be read.
+pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
     let mountpoint = resolved(mountpoint);
     if has_overlay_on(&std::fs::read("/proc/self/mountinfo")?, &mountpoint) {
         return Ok(true);
     }
     let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
-    // Entries that are no processes, and processes that have just ended, have no table.
+    // Entries that are not processes, and processes that have just exited, have no table.
     Ok(std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).any(|process| {
         std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace))
             && std::fs::read(process.join("mountinfo")).is_ok_and(|table| has_overlay_on(&table, &mountpoint))
@@ -104,7 +101,7 @@ fn has_overlay_on(table: &[u8], mountpoint: &Path) -> bool {
     let options = table.split(|&byte| byte == b'\n').filter_map(|line| line.rsplit(|&byte| byte == b' ').next());
     let options = options.flat_map(|options| options.split(|&byte| byte == b','));
     let lowers = options.filter_map(|option| option.strip_prefix(b"lowerdir=").or(option.strip_prefix(b"lowerdir+=")));
-    // containerd names many layers relative to the directory that they share.
+    // With many layers, containerd makes their paths relative to the common parent.
     let tails: Vec<&Path> =
         mountpoint.ancestors().skip(1).filter_map(|above| mountpoint.strip_prefix(above).ok()).collect();
     let mut lowers = lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape);
@@ -136,7 +133,7 @@ pub(crate) fn set_read_ahead(device: &str, kib: u32) -> io::Result<()> {
     std::fs::write(Path::new("/sys/class/bdi").join(device).join("read_ahead_kb"), kib.to_string())
 }
 
-/// Makes every request on the filesystem `device` (`major:minor`) fail at once, now and later.
+/// Aborts the FUSE connection of `device` (`major:minor`): all current and later requests fail.
 pub(crate) fn abort(device: &str) -> io::Result<()> {
     let minor = device.split(':').nth(1).unwrap_or(device);
     std::fs::write(Path::new("/sys/fs/fuse/connections").join(minor).join("abort"), "1")
@@ -147,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_is_found_through_symbolic_links() {
+    fn mountpoint_resolves_through_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let real = dir.path().canonicalize().unwrap();
         std::fs::create_dir_all(real.join("disk/mnt")).unwrap();
@@ -160,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlay_on_the_mount_is_found_by_its_lower_directories() {
+    fn overlay_is_found_by_lowerdir() {
         let table = [
             ("lowerdir=/r\\040s/mnt/4", true),
             ("lowerdir=/r\\040s/snapshots/6/fs:/r\\040s/mnt/.userns/4~0-5-9", true),
@@ -175,27 +172,27 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_holds_what_a_kernel_with_larger_pages_may_send() {
+    fn buffer_fits_large_pages() {
         use fuse_backend_rs::abi::fuse_abi::{FUSE_MIN_READ_BUFFER, InHeader, OutHeader, WriteIn};
         assert_eq!(PAGES, usize::from(fuse_backend_rs::api::server::MAX_REQ_PAGES));
         for page in [4096, 16 << 10, 64 << 10] {
-            // The kernel's own rule, with the largest write that the library announces.
+            // The kernel's minimum, given the largest write that the library announces.
             let request = size_of::<InHeader>() + size_of::<WriteIn>() + PAGES * page;
-            let reply = size_of::<OutHeader>() + MOST_READ.min(PAGES * page);
-            let least = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);
-            assert!(buffer(page) >= least, "pages of {page} bytes");
+            let reply = size_of::<OutHeader>() + MAX_READ.min(PAGES * page);
+            let min = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);
+            assert!(buffer(page) >= min, "pages of {page} bytes");
         }
     }
 
     #[test]
-    fn the_uppermost_mount_at_a_place_with_blanks_is_found() {
-        let (place, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
+    fn topmost_mount_with_escaped_path_is_found() {
+        let (path, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
         let table = format!(
             "36 35 98:0 / {escaped} rw,noatime master:1 - ext4 /dev/root rw\n\
              37 36 0:51 / {escaped} ro - fuse rafs ro,user_id=0\n\
              38 36 0:52 / /mnt/other ro - tmpfs none ro\n"
         );
-        let found = find(table.as_bytes(), place).expect("it is in the table");
+        let found = find(table.as_bytes(), path).expect("it is in the table");
         assert_eq!(found, Mounted { device: "0:51".to_owned(), fstype: "fuse".to_owned() });
         assert_eq!(find(table.as_bytes(), Path::new("/mnt")), None);
     }

@@ -1,4 +1,4 @@
-//! Images made by the established builder, and what they must look like when mounted.
+//! Images made by upstream's builder, and the manifests of their expected contents.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,19 +10,19 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use sha2::Digest;
 
-/// Unpacks the fixtures once per build folder and version of the archive.
+/// Unpacks the fixtures once per target directory and archive version.
 pub(crate) fn fixtures() -> &'static Path {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
     DIR.get_or_init(|| {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/upstream.tar.zst");
-        let place = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let dir = place.join(format!("fixtures-{}", std::fs::metadata(&archive).unwrap().len()));
+        let tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let dir = tmp.join(format!("fixtures-{}", std::fs::metadata(&archive).unwrap().len()));
         if !dir.exists() {
-            let fresh = tempfile::tempdir_in(place).unwrap();
+            let fresh = tempfile::tempdir_in(tmp).unwrap();
             let mut zstd = zstd::Decoder::new(File::open(archive).unwrap()).unwrap();
             zstd.window_log_max(27).unwrap();
             tar::Archive::new(zstd).unpack(fresh.path()).unwrap();
-            // Another test program may have been faster; its folder is as good.
+            // Another test binary may have won the race, with the same contents.
             let _ = std::fs::rename(fresh.path(), &dir);
         }
         dir
@@ -115,41 +115,26 @@ pub(crate) fn describe(root: &Path) -> BTreeMap<String, Value> {
     rows
 }
 
-/// Compares a tree with a manifest and returns what differs, but for the `known` differences (`key` or `key:/path`).
+/// Returns the differences between a tree and a manifest, except the `known` ones (`key` or `key:/path`).
 pub(crate) fn differences(
     got: &BTreeMap<String, Value>,
-    want: &BTreeMap<String, Value>,
+    expected: &BTreeMap<String, Value>,
     known: &[&str],
 ) -> Vec<String> {
     let mut found = Vec::new();
-    for path in want.keys().chain(got.keys()).collect::<std::collections::BTreeSet<_>>() {
+    for path in expected.keys().chain(got.keys()).collect::<std::collections::BTreeSet<_>>() {
         let text = format!("/{}", String::from_utf8_lossy(&hex::decode(path).unwrap()));
-        let (Some(got), Some(want)) = (got.get(path), want.get(path)) else {
+        let (Some(got), Some(expected)) = (got.get(path), expected.get(path)) else {
             found.push(format!("{text}: only in the {}", if got.contains_key(path) { "mount" } else { "manifest" }));
             continue;
         };
-        for key in [
-            "type",
-            "mode",
-            "uid",
-            "gid",
-            "mtime",
-            "mtime_nsec",
-            "nlink",
-            "size",
-            "sha256",
-            "target_hex",
-            "rdev",
-            "xattrs",
-            "ino_group",
-        ] {
+        for key in "type mode uid gid mtime mtime_nsec nlink size sha256 target_hex rdev xattrs ino_group".split(' ') {
             let excused = known.iter().any(|known| *known == key || *known == format!("{key}:{text}"));
-            if got.get(key) != want.get(key) && !excused {
-                found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), want.get(key)));
+            if got.get(key) != expected.get(key) && !excused {
+                found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), expected.get(key)));
             }
         }
     }
-    // More would hide the first.
     found.truncate(20);
     found
 }

@@ -1,6 +1,4 @@
-//! The real program on the real kernel: images mounted, read, blocked, corrupted, and taken away under their readers.
-//!
-//! These tests need root and `/dev/fuse`, and say so where they are skipped.
+//! Tests of the nydusd binary with real FUSE mounts. They need root and `/dev/fuse`.
 
 mod daemon;
 mod disk;
@@ -9,11 +7,11 @@ mod failover;
 mod fixture;
 mod identity;
 mod kills;
-mod learning;
 mod operations;
-mod origin;
 mod outages;
+mod prefetch;
 mod readers;
+mod registry;
 mod signals;
 mod stalls;
 
@@ -24,84 +22,89 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use daemon::{Place, SOONER, can_mount, wait_for};
-use fixture::{describe, differences, file, fixtures, manifest};
+use daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
+use fixture::{describe, differences, file, manifest};
 use nix::sys::signal::Signal;
 use nydusd::api::MountRequest;
 use nydusd::api::types::DaemonState;
-use origin::{Mood, Origin};
 use readers::reader;
+use registry::{Behavior, TestRegistry};
 
-/// What directory builds of `base` show differently from their source (fixtures' README).
-const BUILT: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
+/// Known differences between directory builds of `base` and their source; see the fixtures' README.
+const DIR_BUILD_DIFFS: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
 
 /// The same for builds from a tar.
-const FROM_TAR: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mtime:/"];
+const TAR_BUILD_DIFFS: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mtime:/"];
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Mounts a variant from the command line and returns what differs.
-fn mount_and_compare(bootstrap: &Path, blobs: &Path, want: &str, known: &[&str]) -> Vec<String> {
-    let place = Place::new();
-    let mut daemon = place.start_with(bootstrap, &place.localfs(blobs));
-    let found = differences(&describe(&place.mnt()), &manifest(want), known);
+/// Asserts that `root` has the contents of a directory build of `base`.
+#[track_caller]
+fn assert_tree(root: &Path) {
+    assert_eq!(differences(&describe(root), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), [""; 0]);
+}
+
+/// Mounts an image from the command line and returns its differences from a manifest.
+fn mount_and_compare(bootstrap: &Path, blobs: &Path, expected: &str, known: &[&str]) -> Vec<String> {
+    let sandbox = Sandbox::new();
+    let mut daemon = sandbox.start_with(bootstrap, &sandbox.localfs(blobs));
+    let found = differences(&describe(&sandbox.mnt()), &manifest(expected), known);
     daemon.signal(Signal::SIGTERM);
-    assert_eq!(daemon.wait().code(), Some(0), "{}", place.log());
+    assert_eq!(daemon.wait().code(), Some(0), "{}", sandbox.log());
     found
 }
 
 #[test]
-fn images_of_the_established_builder_show_every_attribute_and_byte() {
+fn upstream_images_match_manifests() {
     if !can_mount() {
         return;
     }
-    for variant in [
-        "v6-zstd",
-        "v6-lz4_block",
-        "v6-none",
-        "v6-prefetch",
-        "v6-toc",
-        "v5-lz4_block",
-        "v5-zstd",
-        "v5-prefetch",
-        "v5-aligned",
-    ] {
-        let found =
-            mount_and_compare(&file(variant, "bootstrap"), &file(variant, "blobs"), "manifest-base.jsonl", BUILT);
+    let variants = "v6-zstd v6-lz4_block v6-none v6-prefetch v6-toc v5-lz4_block v5-zstd v5-prefetch v5-aligned";
+    for variant in variants.split(' ') {
+        let found = mount_and_compare(
+            &file(variant, "bootstrap"),
+            &file(variant, "blobs"),
+            "manifest-base.jsonl",
+            DIR_BUILD_DIFFS,
+        );
         assert_eq!(found, Vec::<String>::new(), "{variant}");
     }
-    let found =
-        mount_and_compare(&file("v6-tar", "bootstrap"), &file("v6-tar", "blobs"), "manifest-base-tar.jsonl", FROM_TAR);
+    let found = mount_and_compare(
+        &file("v6-tar", "bootstrap"),
+        &file("v6-tar", "blobs"),
+        "manifest-base-tar.jsonl",
+        TAR_BUILD_DIFFS,
+    );
     assert_eq!(found, Vec::<String>::new(), "v6-tar");
 }
 
 #[test]
-fn images_without_a_cache_are_read_in_full_and_leave_nothing() {
+fn cacheless_mount_writes_no_files() {
     if !can_mount() {
         return;
     }
     for (variant, kind) in [("v5-lz4_block", ""), ("v6-zstd", "dummycache")] {
-        let place = Place::new();
-        let mut config = place.localfs(&file(variant, "blobs"));
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.localfs(&file(variant, "blobs"));
         config["device"]["cache"]["type"] = kind.into();
         config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4, "prefetch_all": true});
-        let mut daemon = place.start_with(&file(variant, "bootstrap"), &config);
-        let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+        let mut daemon = sandbox.start_with(&file(variant, "bootstrap"), &config);
+        let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
         assert_eq!(found, Vec::<String>::new(), "{variant}");
         daemon.signal(Signal::SIGTERM);
-        assert_eq!(daemon.wait().code(), Some(0), "{}", place.log());
-        assert_eq!(std::fs::read_dir(place.path("cache")).unwrap().count(), 0, "{variant}");
+        assert_eq!(daemon.wait().code(), Some(0), "{}", sandbox.log());
+        assert_eq!(std::fs::read_dir(sandbox.path("cache")).unwrap().count(), 0, "{variant}");
     }
 }
 
 #[test]
-fn merged_images_and_images_inside_their_blob_are_mounted() {
+fn merged_and_inlined_images_mount() {
     if !can_mount() {
         return;
     }
-    // The two layers' blobs in one folder, as a registry would hold them.
+    // Both layers' blobs in one directory, as in a registry.
     let blobs = tempfile::tempdir().unwrap();
     for layer in ["layer1", "layer2"] {
         for blob in std::fs::read_dir(file("merge6", layer).join("blobs")).unwrap() {
@@ -121,11 +124,11 @@ fn merged_images_and_images_inside_their_blob_are_mounted() {
 }
 
 #[test]
-fn images_of_every_kind_are_mounted() {
+fn all_image_variants_mount() {
     if !can_mount() {
         return;
     }
-    // Some refer to blobs of others: all in one folder.
+    // Some variants refer to blobs of others, so all go into one directory.
     let blobs = tempfile::tempdir().unwrap();
     let variants = [
         ("chunk-dict", "out/chunk-dict/mount.jsonl", &["mtime:/", "mtime_nsec:/"][..]),
@@ -134,8 +137,8 @@ fn images_of_every_kind_are_mounted() {
         ("v5-prefetch-blob", "out/v5-prefetch-blob/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
         ("v6-empty", "out/v6-empty/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
         ("v6-meta-only", "out/v6-meta-only/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
-        ("v6-batch", "manifest-base.jsonl", BUILT),
-        ("v6-zran", "manifest-base-tar.jsonl", FROM_TAR),
+        ("v6-batch", "manifest-base.jsonl", DIR_BUILD_DIFFS),
+        ("v6-zran", "manifest-base-tar.jsonl", TAR_BUILD_DIFFS),
     ];
     for variant in variants.iter().map(|(variant, ..)| *variant).chain(["v6-zstd", "v6-lz4_block", "v6-none"]) {
         for blob in std::fs::read_dir(file(variant, "blobs")).into_iter().flatten() {
@@ -143,104 +146,104 @@ fn images_of_every_kind_are_mounted() {
             std::fs::copy(blob.path(), blobs.path().join(blob.file_name())).unwrap();
         }
     }
-    for (variant, want, known) in variants {
-        let found = mount_and_compare(&file(variant, "bootstrap"), blobs.path(), want, known);
+    for (variant, expected, known) in variants {
+        let found = mount_and_compare(&file(variant, "bootstrap"), blobs.path(), expected, known);
         assert_eq!(found, Vec::<String>::new(), "{variant}");
     }
 }
 
 #[test]
-fn the_mount_line_is_the_known_one() {
+fn mount_options_match_upstream() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let _daemon = place.start_with(&file("v6-zstd", "bootstrap"), &place.localfs(&file("v6-zstd", "blobs")));
+    let sandbox = Sandbox::new();
+    let _daemon = sandbox.start_with(&file("v6-zstd", "bootstrap"), &sandbox.localfs(&file("v6-zstd", "blobs")));
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     let line = format!(
         "rafs {} fuse ro,nosuid,nodev,noatime,user_id=0,group_id=0,default_permissions,allow_other,max_read=1052672 0 0",
-        place.mnt().display()
+        sandbox.mnt().display()
     );
     assert!(mounts.lines().any(|other| other == line), "{line}\n{mounts}");
-    let error = File::create(place.mnt().join("new")).unwrap_err();
+    let error = File::create(sandbox.mnt().join("new")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EROFS as i32));
 }
 
 #[test]
-fn one_daemon_serves_many_images_and_gives_them_back() {
+fn shared_daemon_mounts_and_unmounts_images() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let daemon = place.start(&[]);
+    let sandbox = Sandbox::new();
+    let daemon = sandbox.start(&[]);
     let client = daemon.client();
     let info = block_on(client.info()).unwrap();
     assert_eq!((info.state, info.backend_collection.map(|mounts| mounts.len())), (DaemonState::Running, Some(0)));
-    let config = place.localfs(&file("v6-zstd", "blobs")).to_string();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs")).to_string();
     let request = MountRequest::rafs(file("v6-zstd", "bootstrap").to_str().unwrap(), config);
     for mountpoint in ["/1", "/deep/er/2"] {
         block_on(client.mount(mountpoint, &request)).unwrap();
         assert!(block_on(client.mount(mountpoint, &request)).unwrap_err().already_mounted());
     }
-    let one = describe(&place.mnt().join("1"));
-    assert_eq!(differences(&one, &manifest("manifest-base.jsonl"), BUILT), Vec::<String>::new());
-    assert_eq!(one, describe(&place.mnt().join("deep/er/2")));
+    let one = describe(&sandbox.mnt().join("1"));
+    assert_eq!(differences(&one, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
+    assert_eq!(one, describe(&sandbox.mnt().join("deep/er/2")));
     let info = block_on(client.info()).unwrap();
     assert_eq!(info.backend_collection.unwrap().into_keys().collect::<Vec<_>>(), ["/1", "/deep/er/2"]);
     assert!(block_on(client.fs_metrics(None)).is_err(), "two are mounted");
     assert!(block_on(client.fs_metrics(Some("/1"))).unwrap().data_read > 10_000_000);
     assert!(block_on(client.cache_metrics(Some("/1"))).unwrap().whole_hits > 0);
 
-    // An open file outlives its image only as an error, never as somebody else's bytes.
-    let open = File::open(place.mnt().join("1/hl-in-root")).unwrap();
+    // An open file of an unmounted image may fail, but never shows another image's bytes.
+    let open = File::open(sandbox.mnt().join("1/hl-in-root")).unwrap();
     block_on(client.umount("/1")).unwrap();
     assert!(block_on(client.umount("/1")).unwrap_err().not_mounted());
-    assert!(std::fs::metadata(place.mnt().join("1/hl-in-root")).is_err());
+    assert!(std::fs::metadata(sandbox.mnt().join("1/hl-in-root")).is_err());
     drop(open);
-    assert!(std::fs::read_dir(place.mnt()).unwrap().all(|entry| entry.unwrap().file_name() == "deep"));
+    assert!(std::fs::read_dir(sandbox.mnt()).unwrap().all(|entry| entry.unwrap().file_name() == "deep"));
     block_on(client.mount("/1", &request)).unwrap();
-    assert_eq!(one, describe(&place.mnt().join("1")));
+    assert_eq!(one, describe(&sandbox.mnt().join("1")));
     block_on(client.umount("/deep/er/2")).unwrap();
-    assert!(!place.mnt().join("deep").exists(), "directories made for a mount go with it");
+    assert!(!sandbox.mnt().join("deep").exists(), "directories made for a mount go with it");
 }
 
 #[test]
-fn what_is_wrong_with_an_image_is_said_at_the_start() {
+fn bad_bootstrap_is_reported_at_startup() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let config = place.localfs(&file("v6-zstd", "blobs"));
-    std::fs::write(place.path("config.json"), config.to_string()).unwrap();
-    std::fs::write(place.path("empty"), b"").unwrap();
-    std::fs::write(place.path("noise"), [0x5a; 9000]).unwrap();
+    let sandbox = Sandbox::new();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs"));
+    std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
+    std::fs::write(sandbox.path("empty"), b"").unwrap();
+    std::fs::write(sandbox.path("noise"), [0x5a; 9000]).unwrap();
     let whole = std::fs::read(file("v6-zstd", "bootstrap")).unwrap();
-    std::fs::write(place.path("cut"), &whole[..whole.len() / 3]).unwrap();
+    std::fs::write(sandbox.path("cut"), &whole[..whole.len() / 3]).unwrap();
     for name in ["missing", "empty", "noise"] {
-        let bootstrap = place.path(name);
-        let config = place.path("config.json");
+        let bootstrap = sandbox.path(name);
+        let config = sandbox.path("config.json");
         let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
-        let mut daemon = place.spawn(&arguments);
+        let mut daemon = sandbox.spawn(&arguments);
         assert_eq!(daemon.wait().code(), Some(1), "{name}");
         let error = daemon.stderr();
         assert!(error.contains(name) && error.starts_with("Error: "), "{error}");
-        assert!(!place.path("api.sock").exists());
+        assert!(!sandbox.path("api.sock").exists());
     }
-    // A truncated bootstrap is either refused or gives errors, and never ends the daemon.
-    let daemon = place.start(&[]);
-    let request = MountRequest::rafs(place.path("cut").to_str().unwrap(), config.to_string());
+    // A truncated bootstrap is rejected or causes errors, and never crashes the daemon.
+    let daemon = sandbox.start(&[]);
+    let request = MountRequest::rafs(sandbox.path("cut").to_str().unwrap(), config.to_string());
     if block_on(daemon.client().mount("/cut", &request)).is_ok() {
-        let _ = Command::new("find").arg(place.mnt()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let _ = Command::new("find").arg(sandbox.mnt()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 }
 
-/// Starts a daemon whose blobs come from `origin`.
-fn over<'a>(place: &'a Place, origin: &Origin) -> daemon::Daemon<'a> {
-    place.start_with(&file("v6-none", "bootstrap"), &place.config(origin.backend()))
+/// Starts a daemon whose blobs come from `registry`.
+fn start_with_registry<'a>(sandbox: &'a Sandbox, registry: &TestRegistry) -> daemon::Daemon<'a> {
+    sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.config(registry.backend()))
 }
 
-/// Returns regular files of some size, largest first.
+/// Returns the regular files above 4 KiB, largest first.
 fn large_files(root: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for (path, row) in manifest("manifest-base.jsonl") {
@@ -258,74 +261,74 @@ fn large_files(root: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn readers_in_parallel_get_the_same_bytes_and_ask_once() {
+fn parallel_readers_share_fetches() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let _daemon = over(&place, &origin);
-    let wanted = manifest("manifest-base.jsonl");
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let _daemon = start_with_registry(&sandbox, &registry);
+    let expected = manifest("manifest-base.jsonl");
     let trees: Vec<_> = std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..8).map(|_| scope.spawn(|| describe(&place.mnt()))).collect();
+        let readers: Vec<_> = (0..8).map(|_| scope.spawn(|| describe(&sandbox.mnt()))).collect();
         readers.into_iter().map(|reader| reader.join().unwrap()).collect()
     });
     for tree in &trees {
-        assert_eq!(differences(tree, &wanted, BUILT), Vec::<String>::new());
+        assert_eq!(differences(tree, &expected, DIR_BUILD_DIFFS), Vec::<String>::new());
     }
-    let requests = origin.requests();
+    let requests = registry.requests();
     assert!(requests < 100, "{requests} requests for a blob of 10 MB");
 }
 
 #[test]
-fn a_blocked_source_blocks_neither_warm_reads_nor_metadata_nor_the_api() {
+fn stalled_backend_blocks_only_cold_reads() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let daemon = over(&place, &origin);
-    let files = large_files(&place.mnt());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let daemon = start_with_registry(&sandbox, &registry);
+    let files = large_files(&sandbox.mnt());
     let (cold, warm) = (&files[0], &files[files.len() - 1]);
-    let wanted = std::fs::read(warm).unwrap();
-    origin.set(Mood::Hold);
-    // More readers than the daemon has threads to begin with.
+    let expected = std::fs::read(warm).unwrap();
+    registry.set(Behavior::Stall);
+    // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
-    wait_for("a request that is held", || origin.held() > 0);
+    wait_for("a stalled request", || registry.stalled() > 0);
     wait_for("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty());
-    // Directly from the daemon, not from the page cache.
+    // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
     nix::fcntl::posix_fadvise(&direct, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
-    let mut got = vec![0; wanted.len()];
+    let mut got = vec![0; expected.len()];
     direct.read_exact_at(&mut got, 0).unwrap();
-    assert!(got == wanted);
-    assert!(std::fs::read_dir(place.mnt()).unwrap().count() > 10);
+    assert!(got == expected);
+    assert!(std::fs::read_dir(sandbox.mnt()).unwrap().count() > 10);
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 
-    // A killed reader does not wait for the source.
+    // A killed reader does not wait for the backend.
     let mut victim = blocked.swap_remove(0);
     victim.kill().unwrap();
     wait_for("the end of a killed reader", || victim.try_wait().unwrap().is_some());
-    // All that was done while the others waited.
-    assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", place.log());
+    // The other readers were blocked all along.
+    assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", sandbox.log());
 
-    origin.set(Mood::Serve);
+    registry.set(Behavior::Serve);
     for mut reader in blocked {
         assert!(reader.wait().unwrap().success());
     }
 }
 
 #[test]
-fn the_end_comes_with_reads_under_way() {
+fn shutdown_completes_with_pending_reads() {
     if !can_mount() {
         return;
     }
     for how in ["SIGTERM", "exit", "SIGINT"] {
-        let origin = Origin::serve(file("v6-none", "blobs"), Mood::Hold);
-        let place = Place::new();
-        let mut daemon = over(&place, &origin);
-        let mut blocked = reader(&large_files(&place.mnt())[0]);
-        wait_for("a request that is held", || origin.held() > 0);
+        let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+        let sandbox = Sandbox::new();
+        let mut daemon = start_with_registry(&sandbox, &registry);
+        let mut blocked = reader(&large_files(&sandbox.mnt())[0]);
+        wait_for("a stalled request", || registry.stalled() > 0);
         let began = Instant::now();
         match how {
             "exit" => block_on(daemon.client().exit()).unwrap(),
@@ -333,28 +336,28 @@ fn the_end_comes_with_reads_under_way() {
             _ => daemon.signal(Signal::SIGTERM),
         }
         assert_eq!(daemon.wait().code(), Some(0), "{how}");
-        assert!(began.elapsed() < SOONER, "{how}: {:?}", began.elapsed());
+        assert!(began.elapsed() < HALF_DEADLINE, "{how}: {:?}", began.elapsed());
         assert!(!blocked.wait().unwrap().success(), "{how}: its reader got an error");
-        assert!(!place.path("api.sock").exists(), "{how}");
-        let mounted = std::fs::read_to_string("/proc/mounts").unwrap().contains(place.mnt().to_str().unwrap());
+        assert!(!sandbox.path("api.sock").exists(), "{how}");
+        let mounted = std::fs::read_to_string("/proc/mounts").unwrap().contains(sandbox.mnt().to_str().unwrap());
         assert_eq!(mounted, how == "exit", "{how}: only `exit` leaves the mount for a successor");
     }
 }
 
 #[test]
-fn an_unmount_by_somebody_else_ends_the_daemon() {
+fn external_unmount_stops_daemon() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let mut daemon = place.start(&[]);
-    nix::mount::umount(&place.mnt()).unwrap();
+    let sandbox = Sandbox::new();
+    let mut daemon = sandbox.start(&[]);
+    nix::mount::umount(&sandbox.mnt()).unwrap();
     assert_eq!(daemon.wait().code(), Some(0));
-    assert!(!place.path("api.sock").exists());
+    assert!(!sandbox.path("api.sock").exists());
 }
 
 #[test]
-fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
+fn corrupt_chunk_is_logged_and_not_cached() {
     if !can_mount() {
         return;
     }
@@ -362,106 +365,103 @@ fn a_wrong_byte_is_an_error_that_names_blob_and_chunk_and_is_not_remembered() {
     let source = std::fs::read_dir(file("v6-none", "blobs")).unwrap().next().unwrap().unwrap();
     let blob = blobs.path().join(source.file_name());
     let good = std::fs::read(source.path()).unwrap();
-    let place = Place::new();
-    // Where the largest file lies in the uncompressed blob.
+    let sandbox = Sandbox::new();
+    // Find the largest file in the uncompressed blob.
     let mut bad = good.clone();
-    let daemon_place = Place::new();
+    let probe = Sandbox::new();
     let (path, at) = {
-        let _daemon =
-            daemon_place.start_with(&file("v6-none", "bootstrap"), &daemon_place.localfs(&file("v6-none", "blobs")));
-        let path = large_files(&daemon_place.mnt())[0].clone();
+        let _daemon = probe.start_with(&file("v6-none", "bootstrap"), &probe.localfs(&file("v6-none", "blobs")));
+        let path = large_files(&probe.mnt())[0].clone();
         let head = &std::fs::read(&path).unwrap()[..64];
         let at = good.windows(64).position(|window| window == head).unwrap();
-        (path.strip_prefix(daemon_place.mnt()).unwrap().to_owned(), at)
+        (path.strip_prefix(probe.mnt()).unwrap().to_owned(), at)
     };
     bad[at + 7] ^= 1;
     std::fs::write(&blob, &bad).unwrap();
-    let daemon = place.start_with(&file("v6-none", "bootstrap"), &place.localfs(blobs.path()));
-    let victim = place.mnt().join(&path);
+    let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.localfs(blobs.path()));
+    let victim = sandbox.mnt().join(&path);
     let error = std::fs::read(&victim).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
-    let log = place.log();
+    let log = sandbox.log();
     let line = log
         .lines()
         .find(|line| line.contains("ERROR") && line.contains("the blob is corrupt"))
         .unwrap_or_else(|| panic!("{log}"));
     assert!(line.contains(source.file_name().to_str().unwrap()) && line.contains("chunk"), "{line}");
     assert!(!block_on(daemon.client().events()).unwrap().errors.is_empty());
-    // The rest is readable meanwhile.
+    // Other files stay readable.
     let mut others = 0;
-    for other in large_files(&place.mnt()).iter().filter(|other| **other != victim) {
+    for other in large_files(&sandbox.mnt()).iter().filter(|other| **other != victim) {
         others += usize::from(std::fs::read(other).is_ok());
     }
     assert!(others > 3, "{others} other files were readable");
     std::fs::write(&blob, &good).unwrap();
-    let mended = describe(&place.mnt());
-    assert_eq!(differences(&mended, &manifest("manifest-base.jsonl"), BUILT), Vec::<String>::new());
+    let repaired = describe(&sandbox.mnt());
+    assert_eq!(differences(&repaired, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
 }
 
 #[test]
-fn a_source_that_lies_is_met_with_errors_and_believed_again_when_it_does_not() {
+fn corrupt_registry_fails_reads_until_repaired() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Flip);
-    let place = Place::new();
-    let _daemon = over(&place, &origin);
-    let path = &large_files(&place.mnt())[0];
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Corrupt);
+    let sandbox = Sandbox::new();
+    let _daemon = start_with_registry(&sandbox, &registry);
+    let path = &large_files(&sandbox.mnt())[0];
     let error = std::fs::read(path).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
-    origin.set(Mood::Serve);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
-    assert_eq!(found, Vec::<String>::new());
+    registry.set(Behavior::Serve);
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
-fn a_killed_daemon_is_succeeded_by_one_with_the_same_arguments() {
+fn restart_replaces_stale_mount() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let config = place.localfs(&file("v6-zstd", "blobs"));
-    let mut daemon = place.start_with(&file("v6-zstd", "bootstrap"), &config);
-    let before = describe(&place.mnt());
+    let sandbox = Sandbox::new();
+    let config = sandbox.localfs(&file("v6-zstd", "blobs"));
+    let mut daemon = sandbox.start_with(&file("v6-zstd", "bootstrap"), &config);
+    let before = describe(&sandbox.mnt());
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
-    assert!(nix::sys::statvfs::statvfs(&place.mnt()).is_err(), "nobody serves the old mount");
-    assert!(place.path("api.sock").exists(), "a killed daemon leaves its socket");
-    let mut daemon = place.spawn(&[
+    assert!(nix::sys::statvfs::statvfs(&sandbox.mnt()).is_err(), "the old mount has no server");
+    assert!(sandbox.path("api.sock").exists(), "a killed daemon leaves its socket");
+    let mut daemon = sandbox.spawn(&[
         "--bootstrap",
         file("v6-zstd", "bootstrap").to_str().unwrap(),
         "--config",
-        place.path("config.json").to_str().unwrap(),
+        sandbox.path("config.json").to_str().unwrap(),
     ]);
-    wait_for("the new daemon", || std::os::unix::net::UnixStream::connect(place.path("api.sock")).is_ok());
-    assert_eq!(describe(&place.mnt()), before);
+    sandbox.wait_for_api();
+    assert_eq!(describe(&sandbox.mnt()), before);
     daemon.signal(Signal::SIGTERM);
     daemon.wait();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(place.mnt().to_str().unwrap()), "nothing is left mounted");
+    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "nothing is left mounted");
 }
 
 #[test]
-fn prefetch_fetches_everything_without_a_reader() {
+fn prefetch_fetches_everything_without_readers() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-none", "blobs"), Mood::Serve);
-    let place = Place::new();
-    let mut config = place.config(origin.backend());
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.config(registry.backend());
     config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4});
-    let daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
+    let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     wait_for("the prefetch to end", || {
         let cache = block_on(daemon.client().cache_metrics(None)).unwrap();
         cache.prefetch_end_time_secs > 0 && cache.prefetch_data_amount > 0
     });
-    origin.set(Mood::Hold);
-    let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
-    assert_eq!(found, Vec::<String>::new());
+    registry.set(Behavior::Stall);
+    assert_tree(&sandbox.mnt());
 }
 
 #[test]
-fn help_and_version_of_the_programs_are_there() {
+fn binaries_print_version_and_errors() {
     let output = Command::new(env!("CARGO_BIN_EXE_nydusd")).arg("--version").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("nydusd Version: \tv"), "{text}");
@@ -478,17 +478,18 @@ fn help_and_version_of_the_programs_are_there() {
     ctl.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert_eq!(ctl.wait().unwrap().code(), Some(1));
     assert!(text.contains("/nonexistent/sock"), "{text}");
-    let _ = fixtures;
 }
 
 #[test]
-fn a_start_without_verification_is_warned_of() {
+fn disabled_verification_logs_warning() {
     if !can_mount() {
         return;
     }
-    let place = Place::new();
-    let mut config = place.localfs(&file("v6-none", "blobs"));
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.localfs(&file("v6-none", "blobs"));
     config["device"]["cache"]["skip_verification"] = true.into();
-    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
-    wait_for("the warning", || place.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified")));
+    let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
+    wait_for("the warning", || {
+        sandbox.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified"))
+    });
 }

@@ -23,7 +23,7 @@ fn daemon() -> Daemon {
 
 async fn call(daemon: &Daemon, method: &str, uri: &str, body: &str) -> (u16, String) {
     let request = Request::builder().method(method).uri(uri).body(Body::from(body.to_owned())).unwrap();
-    let response = answer(State(daemon.clone()), request).await;
+    let response = handle(State(daemon.clone()), request).await;
     assert_eq!(response.headers()["server"], "Nydus API");
     let status = response.status().as_u16();
     let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
@@ -31,7 +31,7 @@ async fn call(daemon: &Daemon, method: &str, uri: &str, body: &str) -> (u16, Str
 }
 
 #[tokio::test]
-async fn refusals_have_the_known_statuses_and_texts() {
+async fn errors_match_upstream() {
     let daemon = daemon();
     let mount = r#"{"fs_type":"rafs","source":"/nonexistent/boot","config":"{\"device\":{\"backend\":{\"type\":\"localfs\",\"config\":{\"dir\":\"/nonexistent\"}},\"cache\":{\"type\":\"blobcache\",\"config\":{\"work_dir\":\"WORK\"}}},\"mode\":\"direct\"}"}"#;
     let dir = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ async fn refusals_have_the_known_statuses_and_texts() {
 }
 
 #[tokio::test]
-async fn answers_have_the_known_keys() {
+async fn responses_have_upstream_keys() {
     let daemon = daemon();
     let (status, body) = call(&daemon, "GET", "/api/v1/daemon", "").await;
     assert_eq!(status, 200);
@@ -129,14 +129,14 @@ async fn answers_have_the_known_keys() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_too_long_is_refused() {
-    let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY + 1)).await;
+async fn oversized_body_is_rejected() {
+    let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY_SIZE + 1)).await;
     assert_eq!(status, 400);
     assert!(body.contains("UNDEFINED"), "{body}");
 }
 
 #[tokio::test]
-async fn the_exit_call_asks_for_an_end_that_leaves_the_mount() {
+async fn exit_requests_shutdown() {
     let daemon = daemon();
     assert_eq!(call(&daemon, "PUT", "/api/v1/daemon/exit", "").await.0, 204);
     assert!(daemon.ending().is_cancelled());
@@ -149,7 +149,7 @@ fn queries_are_decoded() {
     assert_eq!(query("a=%zz%4")["a"], "%zz%4");
 }
 
-/// A served socket, below a folder that goes with it.
+/// Serves the API in a temporary directory.
 fn served() -> (tempfile::TempDir, PathBuf, Api) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("api.sock");
@@ -157,40 +157,40 @@ fn served() -> (tempfile::TempDir, PathBuf, Api) {
     (dir, path, api)
 }
 
-/// Sends `bytes` and returns what is answered until the connection ends.
+/// Sends `bytes` and returns all that is received until the connection closes.
 async fn send(path: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(path).await.unwrap();
-    // The daemon may have heard enough before it has heard all.
+    // The server may close the connection before it has read everything.
     let _ = stream.write_all(bytes).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test]
-async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_answered() {
+async fn stalled_clients_are_disconnected() {
     let (_dir, path, api) = served();
-    let halves: [&[u8]; 4] = [
+    let partial: [&[u8]; 4] = [
         b"",
         b"GET /api/v1/dae",
         b"GET /api/v1/daemon HTTP/1.1\r\nHost: x\r\nX-Slow: ",
         b"POST /api/v1/mount?mountpoint=/m HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{",
     ];
-    // More than there may be connections: the last ones wait for the first to be cut off.
+    // More than the connection limit: the last clients wait until the first ones time out.
     let slow: Vec<_> = (0..300)
         .map(|at| {
             let path = path.clone();
-            tokio::spawn(async move { send(&path, halves[at % halves.len()]).await })
+            tokio::spawn(async move { send(&path, partial[at % partial.len()]).await })
         })
         .collect();
     let client = Client::new(&path).with_timeout(Duration::from_secs(20));
     client.info().await.unwrap();
     for slow in slow {
-        let answer =
+        let response =
             tokio::time::timeout(Duration::from_secs(25), slow).await.expect("a slow client was kept").unwrap();
         assert!(
-            answer.is_empty() || answer.starts_with("HTTP/1.1 400") || answer.starts_with("HTTP/1.1 408"),
-            "{answer}"
+            response.is_empty() || response.starts_with("HTTP/1.1 400") || response.starts_with("HTTP/1.1 408"),
+            "{response}"
         );
     }
     api.close().await;
@@ -198,7 +198,7 @@ async fn clients_that_stop_in_the_middle_are_cut_off_and_keep_nobody_from_being_
 }
 
 #[tokio::test]
-async fn bodies_without_end_and_noise_are_refused_and_the_next_call_is_answered() {
+async fn malformed_requests_leave_server_usable() {
     let (_dir, path, _api) = served();
     let client = Client::new(&path).with_timeout(Duration::from_secs(5));
     let mut endless = b"PUT /api/v1/daemon HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999\r\n\r\n".to_vec();
@@ -207,14 +207,14 @@ async fn bodies_without_end_and_noise_are_refused_and_the_next_call_is_answered(
     let long_head = [b"GET /".to_vec(), vec![b'a'; 1 << 20]].concat();
     let many_headers = [b"GET / HTTP/1.1\r\n".to_vec(), b"A: b\r\n".repeat(5000), b"\r\n".to_vec()].concat();
     for bytes in [endless, [chunked, vec![b'x'; 1 << 20]].concat(), long_head, many_headers, vec![0; 4096]] {
-        let answer = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes)).await.expect("it ends");
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{answer}");
+        let response = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes)).await.expect("it ends");
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
         client.info().await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn only_a_socket_is_taken_out_of_the_way() {
+async fn bind_replaces_only_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("precious");
     std::fs::write(&path, "kept").unwrap();
@@ -227,20 +227,20 @@ async fn only_a_socket_is_taken_out_of_the_way() {
 }
 
 #[tokio::test]
-async fn a_pipe_is_no_bootstrap_and_keeps_nobody_waiting() {
+async fn fifo_bootstrap_fails_without_blocking() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let config = serde_json::json!({"device": {"backend": {"type": "localfs", "config": {"dir": "/nonexistent"}},
         "cache": {"type": "blobcache", "config": {"work_dir": dir.path()}}}, "mode": "direct"});
     let body = serde_json::to_string(&MountRequest::rafs(pipe.to_str().unwrap(), config.to_string())).unwrap();
-    let (status, answer) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &body).await;
-    assert!(status == 500 && answer.contains("not a regular file"), "{status} {answer}");
+    let (status, response) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &body).await;
+    assert!(status == 500 && response.contains("not a regular file"), "{status} {response}");
 }
 
 proptest! {
     #[test]
-    fn no_call_makes_the_reader_panic(
+    fn arbitrary_request_never_panics(
         method in prop::sample::select(vec!["GET", "PUT", "POST", "DELETE", "HEAD", "PATCH"]),
         path in prop::sample::select(vec![
             "/api/v1/daemon", "/api/v2/daemon", "/api/v1/daemon/exit", "/api/v1/mount", "/api/v1/config", "/api/v2/blobs",
@@ -254,8 +254,8 @@ proptest! {
         ],
     ) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        if let Err(refusal) = Call::read(&method, path, &query(&text), &body) {
-            prop_assert!(refusal.status.is_client_error() && !refusal.message.is_empty());
+        if let Err(error) = Call::parse(&method, path, &query(&text), &body) {
+            prop_assert!(error.status.is_client_error() && !error.message.is_empty());
         }
     }
 }

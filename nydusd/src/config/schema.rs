@@ -1,11 +1,8 @@
-//! The two shapes of a configuration document.
-//!
-//! Each is a plain serde structure. Version 1 is read as what version 2 would have said.
+//! The serde schemas of both document versions. Version 1 is converted to version 2.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Version 1.
 #[derive(Serialize, Deserialize)]
 pub(super) struct V1 {
     pub(super) device: V1Device,
@@ -23,17 +20,12 @@ pub(super) struct V1 {
     pub(super) latest_read_files: bool,
     #[serde(default = "one_mebibyte")]
     pub(super) amplify_io: u64,
-    #[serde(default)]
     pub(super) fs_prefetch: Option<V1Prefetch>,
-    #[serde(default)]
     pub(super) read_deadline: Option<u64>,
-    #[serde(default)]
     pub(super) startup_prefetch: Option<bool>,
     pub(super) small_inode_numbers: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
-    #[serde(default)]
     pub(super) warmup: Option<Value>,
-    #[serde(default)]
     pub(super) id_mapping: Option<Value>,
 }
 
@@ -56,16 +48,13 @@ pub(super) struct V1Backend {
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct V1Cache {
-    #[serde(default, rename = "type")]
+    #[serde(rename = "type")]
     pub(super) kind: String,
-    #[serde(default)]
     pub(super) compressed: bool,
-    #[serde(default)]
     pub(super) validate: bool,
-    #[serde(default)]
     pub(super) skip_verification: bool,
-    #[serde(default)]
     pub(super) config: Option<FileCache>,
 }
 
@@ -79,28 +68,23 @@ pub(super) struct V1Prefetch {
     pub(super) merging_size: u64,
     #[serde(default)]
     pub(super) bandwidth_rate: u32,
-    // True here and false in version 2: so it is in the program we replace.
-    #[serde(default = "yes")]
+    // As upstream: true in version 1, false in version 2.
+    #[serde(default = "enabled")]
     pub(super) prefetch_all: bool,
     #[serde(default)]
     pub(super) stream_prefetch: bool,
 }
 
-/// Version 2.
 #[derive(Serialize, Deserialize)]
 pub(super) struct V2 {
     pub(super) version: u32,
     #[serde(default)]
     pub(super) id: String,
-    #[serde(default)]
     pub(super) backend: Option<V2Backend>,
     #[serde(default)]
     pub(super) external_backends: Vec<Value>,
-    #[serde(default)]
     pub(super) cache: Option<V2Cache>,
-    #[serde(default)]
     pub(super) rafs: Option<V2Rafs>,
-    #[serde(default)]
     pub(super) overlay: Option<Value>,
 }
 
@@ -113,26 +97,21 @@ pub(super) struct V2Backend {
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct V2Cache {
-    #[serde(default, rename = "type")]
+    #[serde(rename = "type")]
     pub(super) kind: String,
-    #[serde(default)]
     pub(super) compressed: bool,
-    #[serde(default)]
     pub(super) validate: bool,
-    #[serde(default)]
     pub(super) skip_verification: bool,
-    #[serde(default)]
     pub(super) prefetch: Option<V2Prefetch>,
-    #[serde(default)]
     pub(super) filecache: Option<FileCache>,
-    #[serde(default)]
     pub(super) fscache: Option<Value>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct FileCache {
-    #[serde(default = "here")]
+    #[serde(default = "current_dir")]
     pub(super) work_dir: String,
     #[serde(default)]
     pub(super) disable_indexed_map: bool,
@@ -188,7 +167,7 @@ fn direct() -> String {
     "direct".to_owned()
 }
 
-fn here() -> String {
+fn current_dir() -> String {
     ".".to_owned()
 }
 
@@ -200,14 +179,14 @@ fn eight() -> usize {
     8
 }
 
-fn yes() -> bool {
+fn enabled() -> bool {
     true
 }
 
 impl From<V1> for V2 {
     fn from(v1: V1) -> Self {
         let V1Device { id, backend, external_backends, cache } = v1.device;
-        // A section that does not say `enable` neither asks for prefetch nor refuses it.
+        // A section without `enable` counts as unset.
         let prefetch = v1.fs_prefetch.filter(|given| given.enable.is_some()).map(|given| V2Prefetch {
             enable: given.enable == Some(true),
             threads: given.threads_count,

@@ -1,0 +1,123 @@
+//! Startup prefetch, from recorded profiles and from the image's prefetch table.
+
+use nix::sys::signal::Signal;
+use nydusd::api::types::PrefetchMetrics;
+use serde_json::json;
+
+use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
+use super::fixture::file;
+use super::registry::{Behavior, TestRegistry};
+use super::{assert_tree, block_on, start_with_registry};
+
+fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
+    block_on(daemon.client().prefetch_metrics(None)).unwrap()
+}
+
+#[test]
+fn second_start_prefetches_profile() {
+    if !can_mount() {
+        return;
+    }
+    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let sandbox = Sandbox::new();
+    let mut daemon = start_with_registry(&sandbox, &registry);
+    for name in ["hard/big1", "sizes/m1"] {
+        std::fs::read(sandbox.mnt().join(name)).unwrap();
+    }
+    let profiles = sandbox.path("cache/profiles");
+    let list = || block_on(daemon.client().profile(None)).unwrap();
+    wait_for("the profile", || list()["files"] != json!([]));
+    let (list, first) = (list(), metrics(&daemon));
+    let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
+    assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
+    let position = |path| paths.iter().position(|known| *known == path);
+    assert!(position("/hard/big1") < position("/sizes/m1"), "{list}");
+    daemon.signal(Signal::SIGTERM);
+    daemon.wait();
+    drop(daemon);
+
+    // Simulates removing and pulling the image again: only the profile remains.
+    for entry in std::fs::read_dir(sandbox.path("cache")).unwrap() {
+        let path = entry.unwrap().path();
+        if path != profiles {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+    let daemon = start_with_registry(&sandbox, &registry);
+    wait_for("chunks that no reader asked for", || {
+        metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
+    });
+    assert_tree(&sandbox.mnt());
+}
+
+#[test]
+fn first_start_prefetches_image_table() {
+    if !can_mount() {
+        return;
+    }
+    for (key, value, is_fetched) in [
+        ("fs_prefetch", json!({"enable": false}), false),
+        ("fs_prefetch", json!({"threads_count": 4}), true),
+        ("startup_prefetch", json!(false), false),
+        ("startup_prefetch", json!(null), true),
+    ] {
+        let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
+        let mut config = sandbox.config(registry.backend());
+        config[key] = value;
+        let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
+        if is_fetched {
+            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+        } else {
+            assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
+            assert_eq!(registry.requests(), 0, "{key}");
+        }
+    }
+}
+
+#[test]
+fn root_prefetch_table_needs_enabled_prefetch() {
+    if !can_mount() {
+        return;
+    }
+    for prefetch in [json!(null), json!({"enable": true, "prefetch_all": false})] {
+        let (registry, sandbox) =
+            (TestRegistry::serve(file("v6-prefetch-root", "blobs"), Behavior::Serve), Sandbox::new());
+        let mut config = sandbox.config(registry.backend());
+        config["fs_prefetch"] = prefetch.clone();
+        let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
+        if prefetch.is_null() {
+            wait_for("the warm-up", || !registry.lengths().is_empty());
+            assert_eq!((metrics(&daemon).unused_chunks, registry.lengths()), (0, vec![1]));
+        } else {
+            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+        }
+    }
+}
+
+#[test]
+fn warm_up_runs_and_bad_profile_is_ignored() {
+    if !can_mount() {
+        return;
+    }
+    let mut of_another_image = b"shoalprf".to_vec();
+    of_another_image.extend([1u32, 1, 8192].into_iter().flat_map(u32::to_le_bytes));
+    of_another_image.extend((0..8192u64).flat_map(u64::to_le_bytes));
+    of_another_image.extend(crc32c::crc32c(&of_another_image).to_le_bytes());
+    for profile in [of_another_image, vec![0xff; 20 << 20]] {
+        let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+        let repository =
+            format!("registry {}, repository library/test", registry.backend()["config"]["host"].as_str().unwrap());
+        let name = nydus_rafs::Algorithm::Sha256.digest(repository.as_bytes()).to_string();
+        let path = sandbox.path("cache/profiles").join(&name[..32]);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, &profile).unwrap();
+        let daemon = start_with_registry(&sandbox, &registry);
+        wait_for("a request that no reader made", || registry.requests() > 0);
+        registry.set(Behavior::Serve);
+        wait_for("its answer", || !registry.lengths().is_empty());
+        assert_eq!(registry.lengths(), [1]);
+        assert_tree(&sandbox.mnt());
+        wait_for("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64);
+        drop(daemon);
+    }
+}
