@@ -66,13 +66,15 @@ bench: setup
 	cargo build --release --locked --workspace --bins
 	$(TARGET)/release/shoal-bench
 
+# cargo-semver-checks would otherwise compile the dependencies anew for each crate.
+check: SEMVER := CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
 check:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --lib --bins --tests -- -D warnings
 	cargo test --workspace --doc
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 	@if command -v cargo-deny >/dev/null; then cargo deny check; else echo 'cargo-deny is not installed: skipped'; fi
-	@if command -v cargo-semver-checks >/dev/null; then cargo semver-checks --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %); else echo 'cargo-semver-checks is not installed: skipped'; fi
+	@if command -v cargo-semver-checks >/dev/null; then $(SEMVER) --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %); else echo 'cargo-semver-checks is not installed: skipped'; fi
 	@if command -v typos >/dev/null; then typos; else echo 'typos is not installed: skipped'; fi
 	@if command -v cargo-machete >/dev/null; then cargo machete; else echo 'cargo-machete is not installed: skipped'; fi
 
