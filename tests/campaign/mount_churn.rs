@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;
-use nydus_snapshotter::bootstrap;
+use nydus_snapshotter::daemons::bootstrap;
 use nydus_snapshotter::layout::Layout;
 use nydusd::api::{Client, MountRequest};
 
@@ -21,7 +21,7 @@ pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Resul
     let id = rafs.file_name().and_then(|name| name.to_str()?.parse().ok()).context("an image has no number")?;
     let layout = Layout::new(testbed.node.dir.join("snap"));
     let config = std::fs::read_to_string(layout.image_config("shared", id))?;
-    let source = layout.upper(id).join(bootstrap::PLACE);
+    let source = layout.upper(id).join(bootstrap::PATH);
     let request = MountRequest::rafs(source.to_str().context("paths are UTF-8")?, config);
     for _ in 0..=rng.below(2) {
         let name = format!("extra-{:x}", rng.next());

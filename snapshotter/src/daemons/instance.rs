@@ -178,7 +178,7 @@ impl Inner {
                 let unmount = |client: Client| async move { client.umount(&format!("/{image}")).await };
                 match self.call(&daemon, unmount).await {
                     Ok(()) => {}
-                    Err(error) if error.not_mounted() || error.nobody_there() => {}
+                    Err(error) if error.not_mounted() || error.is_unreachable() => {}
                     Err(error) => return Err(error.into()),
                 }
             }
