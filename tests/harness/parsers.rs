@@ -25,9 +25,9 @@ use nydus_rafs::{
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::wire::Message;
 use nydus_snapshotter::labels::{self, Labels};
-use nydusd::api::server;
 use nydusd::api::types::MountRequest;
 use nydusd::config::template::Template;
+use nydusd::server;
 
 /// A fuzz target.
 pub type Parser = fn(&[u8]);

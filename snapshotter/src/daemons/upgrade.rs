@@ -99,7 +99,7 @@ impl Inner {
     /// Replaces a daemon's program. Reads of containers wait meanwhile.
     async fn replace(&self, daemon: &Daemon, program: &Path) -> Result<(), String> {
         // A rollback needs the directory, and older releases do not recreate it.
-        if let Err(error) = failover::restore_directory(&self.layout.daemon_log(&daemon.name)) {
+        if let Err(error) = nydusd::crashed::restore_parent_dir(&self.layout.daemon_log(&daemon.name)) {
             tracing::warn!(daemon = daemon.name, %error, "cannot create the directory of nydusd's log");
         }
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
