@@ -4,4 +4,5 @@ mod cluster;
 mod convert;
 mod faults;
 mod package;
+mod promises;
 mod runtime;
