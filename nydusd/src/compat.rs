@@ -156,7 +156,8 @@ impl Store {
 
     #[deprecated(note = "use `Usage::remove`")]
     pub fn remove(&self, blob: &BlobId) -> Result<(), CacheError> {
-        let files = cache::usage(self.dir())?.into_iter().find(|usage| usage.is_of(blob));
+        let blobs = if self.dir().exists() { cache::usage(self.dir())? } else { Vec::new() };
+        let files = blobs.into_iter().find(|usage| usage.is_of(blob));
         files.map_or(Ok(true), |files| files.remove())?.then_some(()).ok_or_else(|| CacheError::InUse(blob.clone()))
     }
 }
