@@ -78,6 +78,10 @@ pub mod server {
     pub use crate::api::server::{activated_listener as passed, *};
 }
 
+// The released type had these auto traits, which some of its fields lack.
+impl std::panic::UnwindSafe for crate::daemons::Daemons {}
+impl std::panic::RefUnwindSafe for crate::daemons::Daemons {}
+
 impl crate::daemons::Daemons {
     /// Runs [`Self::begin_recovery`] and the future that it returns.
     #[deprecated = "use `begin_recovery`"]
