@@ -41,7 +41,7 @@ use walks::Walks;
 /// How long a call waits for unmounts, which then continue in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a call waits for nydusd to close unused blobs, which are then deleted in the background.
+/// How long calls wait in total for nydusd to close an unused blob, which is then deleted in the background.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
 const RECLAIM_RETRIES: u32 = 15;
@@ -283,13 +283,14 @@ impl Snapshots {
         .await?;
         let snapshots = self.clone();
         let freed = tokio::spawn(async move {
-            let _guard = snapshots.inner.removal_lock.lock().await;
             let freed = async {
+                let guard = snapshots.inner.removal_lock.lock().await;
                 let discard = move |inner: &Inner| {
                     inner.discard_or_warn(record.id);
                     Ok(())
                 };
                 snapshots.blocking(discard).await?;
+                drop(guard);
                 if content == Content::Files { Ok(()) } else { snapshots.reclaim_cache().await }
             };
             if let Err(error) = freed.await {
@@ -367,25 +368,24 @@ impl Snapshots {
     pub async fn cleanup(&self) -> Result<()> {
         let daemons = self.inner.daemons.clone();
         wait_for_release(async move { daemons.release_orphans().await }).await;
-        let _guard = self.inner.removal_lock.lock().await;
+        let guard = self.inner.removal_lock.lock().await;
         self.blocking(Inner::sweep).await?;
+        drop(guard);
         self.reclaim_cache().await
     }
 
     /// Deletes unused blobs. After an unmount nydusd keeps them open until its fetches have ended and the files are synced.
     async fn reclaim_cache(&self) -> Result<()> {
         let reclaim = |inner: &Inner| inner.cache.try_reclaim(&inner.meta);
-        if self.blocking(reclaim).await? {
-            return Ok(());
-        }
+        let Some(open_since) = self.blocking(reclaim).await? else { return Ok(()) };
         let weak = Arc::downgrade(&self.inner);
         let retries = tokio::spawn(async move {
             for retry in 0..RECLAIM_RETRIES {
                 tokio::time::sleep(Duration::from_millis(10 << retry)).await;
                 let Some(inner) = weak.upgrade() else { return };
                 match (Self { inner }).blocking(reclaim).await {
-                    Ok(false) => {}
-                    Ok(true) => return,
+                    Ok(Some(_)) => {}
+                    Ok(None) => return,
                     Err(error) => {
                         return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
                     }
@@ -395,7 +395,7 @@ impl Snapshots {
         if let Some(earlier) = self.inner.reclaim_retries.lock().await.replace(retries.abort_handle()) {
             earlier.abort();
         }
-        if tokio::time::timeout(RECLAIM_TIMEOUT, retries).await.is_err() {
+        if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries).await.is_err() {
             tracing::debug!("unused blobs are still open; deleting them in the background");
         }
         Ok(())

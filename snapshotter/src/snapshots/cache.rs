@@ -4,10 +4,12 @@
 //! A directory elsewhere may be shared with other programs, so there only blobs that this snapshotter once used are deleted. File names
 //! and locks are left to [`nydusd::cache`].
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use nydusd::cache::{self, CacheError};
 
@@ -23,12 +25,14 @@ pub struct Cache {
     exclusive: bool,
     deleted: AtomicU64,
     failed: AtomicU64,
+    /// The unused blobs that a nydusd has open, and when that was first seen.
+    open: Mutex<HashMap<String, Instant>>,
 }
 
 impl Cache {
     /// Manages `directory`, which is `exclusive` if no other program writes to it.
     pub fn new(directory: PathBuf, exclusive: bool) -> Self {
-        Self { directory, exclusive, deleted: AtomicU64::new(0), failed: AtomicU64::new(0) }
+        Self { directory, exclusive, deleted: AtomicU64::new(0), failed: AtomicU64::new(0), open: Mutex::default() }
     }
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
@@ -55,9 +59,10 @@ impl Cache {
         self.try_reclaim(meta).map(drop)
     }
 
-    /// Like [`Self::reclaim`]; returns `false` if an unused blob was still open.
-    pub(super) fn try_reclaim(&self, meta: &Meta) -> Result<bool, SnapshotError> {
-        let mut is_complete = true;
+    /// Like [`Self::reclaim`]. If unused blobs are still open, returns when the latest of them was first found so.
+    pub(super) fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = std::mem::take(&mut *open);
         // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
         // deletion.
         meta.frozen(|frozen| {
@@ -81,7 +86,9 @@ impl Cache {
                         tracing::debug!(blob, "unused cache files deleted");
                         continue;
                     }
-                    Ok(false) => is_complete = false,
+                    Ok(false) => {
+                        drop(open.insert(blob.to_owned(), earlier.get(blob).copied().unwrap_or_else(Instant::now)))
+                    }
                     Err(error) => {
                         self.failed.fetch_add(1, Ordering::Relaxed);
                         tracing::warn!(blob, %error, "cannot delete unused cache file");
@@ -91,7 +98,7 @@ impl Cache {
             }
             frozen.garbage.iter().filter(|blob| !remaining.contains(*blob)).cloned().collect()
         })?;
-        Ok(is_complete)
+        Ok(open.values().max().copied())
     }
 
     fn blobs(&self) -> Vec<cache::Usage> {
@@ -198,7 +205,12 @@ mod tests {
         let cache = Cache::new(dir.clone(), false);
         assert_eq!(cache.usage(&id('a')).inodes, 1);
         meta.remove("sha256:a").expect("removed");
-        cache.reclaim(&meta).expect("reclaimed");
+        let lock = fs::File::open(dir.join(format!("{}.blob.data", id('a')))).expect("opened");
+        lock.lock().expect("locked");
+        let [first, again] = [(); 2].map(|()| cache.try_reclaim(&meta).expect("tried"));
+        assert!(first.is_some() && first == again, "an open blob delays only the first cleanup");
+        lock.unlock().expect("unlocked");
+        assert_eq!(cache.try_reclaim(&meta).expect("reclaimed"), None);
         assert_eq!(names(&dir), [format!("{}.blob.data", id('b'))]);
     }
 
