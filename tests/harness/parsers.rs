@@ -281,7 +281,7 @@ fn api(bytes: &[u8]) {
     let head = String::from_utf8_lossy(head);
     let (method, target) = head.split_once(' ').unwrap_or((&head, ""));
     let Ok(method) = Method::from_bytes(method.as_bytes()) else { return };
-    if server::understands(&method, target, body)
+    if server::is_valid_request(&method, target, body)
         && let Ok(mount) = serde_json::from_slice::<MountRequest>(body)
     {
         config(mount.config.as_bytes());
