@@ -87,7 +87,7 @@ impl Cache {
                         continue;
                     }
                     Ok(false) => {
-                        drop(open.insert(blob.to_owned(), earlier.get(blob).copied().unwrap_or_else(Instant::now)))
+                        open.insert(blob.to_owned(), earlier.get(blob).copied().unwrap_or_else(Instant::now));
                     }
                     Err(error) => {
                         self.failed.fetch_add(1, Ordering::Relaxed);
