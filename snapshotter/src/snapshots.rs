@@ -21,7 +21,6 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemons::{Daemons, Lower, bootstrap};
@@ -40,11 +39,6 @@ use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long calls wait in total for nydusd to close an unused blob, which is then deleted in the background.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
-const RECLAIM_RETRIES: u32 = 15;
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
@@ -69,7 +63,6 @@ struct Inner {
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
     sync_remove: AtomicBool,
-    reclaim_retries: Mutex<Option<AbortHandle>>,
 }
 
 /// UID and GID of a directory.
@@ -86,20 +79,9 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (walks, removal_lock, sync_remove, reclaim_retries) = Default::default();
-        let inner = Inner {
-            meta,
-            layout,
-            overlay,
-            always_volatile,
-            daemons,
-            cache,
-            indexer,
-            walks,
-            removal_lock,
-            sync_remove,
-            reclaim_retries,
-        };
+        let (walks, removal_lock, sync_remove) = Default::default();
+        let inner =
+            Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removal_lock, sync_remove };
         Self { inner: Arc::new(inner) }
     }
 
@@ -283,17 +265,19 @@ impl Snapshots {
         .await?;
         let snapshots = self.clone();
         let freed = tokio::spawn(async move {
-            let freed = async {
-                let guard = snapshots.inner.removal_lock.lock().await;
-                let discard = move |inner: &Inner| {
+            let Inner { removal_lock, cache, meta, .. } = &*snapshots.inner;
+            let guard = removal_lock.lock().await;
+            let mut freed = snapshots
+                .blocking(move |inner| {
                     inner.discard_or_warn(record.id);
                     Ok(())
-                };
-                snapshots.blocking(discard).await?;
-                drop(guard);
-                if content == Content::Files { Ok(()) } else { snapshots.reclaim_cache().await }
-            };
-            if let Err(error) = freed.await {
+                })
+                .await;
+            drop(guard);
+            if freed.is_ok() && content != Content::Files {
+                freed = cache.reclaim_and_retry(meta).await;
+            }
+            if let Err(error) = freed {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
@@ -371,34 +355,7 @@ impl Snapshots {
         let guard = self.inner.removal_lock.lock().await;
         self.blocking(Inner::sweep).await?;
         drop(guard);
-        self.reclaim_cache().await
-    }
-
-    /// Deletes unused blobs. After an unmount nydusd keeps them open until its fetches have ended and the files are synced.
-    async fn reclaim_cache(&self) -> Result<()> {
-        let reclaim = |inner: &Inner| inner.cache.try_reclaim(&inner.meta);
-        let Some(open_since) = self.blocking(reclaim).await? else { return Ok(()) };
-        let weak = Arc::downgrade(&self.inner);
-        let retries = tokio::spawn(async move {
-            for retry in 0..RECLAIM_RETRIES {
-                tokio::time::sleep(Duration::from_millis(10 << retry)).await;
-                let Some(inner) = weak.upgrade() else { return };
-                match (Self { inner }).blocking(reclaim).await {
-                    Ok(Some(_)) => {}
-                    Ok(None) => return,
-                    Err(error) => {
-                        return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
-                    }
-                }
-            }
-        });
-        if let Some(earlier) = self.inner.reclaim_retries.lock().await.replace(retries.abort_handle()) {
-            earlier.abort();
-        }
-        if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries).await.is_err() {
-            tracing::debug!("unused blobs are still open; deleting them in the background");
-        }
-        Ok(())
+        self.inner.cache.reclaim_and_retry(&self.inner.meta).await
     }
 
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.

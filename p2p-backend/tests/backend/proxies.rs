@@ -52,7 +52,7 @@ async fn proxy(fault: ProxyFault, target: String) -> (String, Arc<AtomicUsize>) 
                 let known = head.to_ascii_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0");
                 let answer = match fault {
                     ProxyFault::Strict if known && head.starts_with("CONNECT registry.test:443 ") => "200 Yes",
-                    ProxyFault::Strict => "407 Who are you",
+                    ProxyFault::Strict => "407 Proxy Authentication Required",
                     ProxyFault::Refuses => "403 No",
                     ProxyFault::Dies => return,
                     ProxyFault::Silent => std::future::pending().await,

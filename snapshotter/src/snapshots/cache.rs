@@ -8,15 +8,21 @@ use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use nydusd::cache::{self, CacheError};
+use tokio::task::AbortHandle;
 
 use crate::labels;
 use crate::meta::{Frozen, Meta};
 use crate::status::SnapshotError;
 use crate::usage::Usage;
+
+/// How long calls wait in total for nydusd to close an unused blob, which is then deleted in the background.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
+const RECLAIM_RETRIES: u32 = 15;
 
 /// A directory of cached blobs.
 #[derive(Debug)]
@@ -27,12 +33,14 @@ pub struct Cache {
     failed: AtomicU64,
     /// The unused blobs that a nydusd has open, and when that was first seen.
     open: Mutex<HashMap<String, Instant>>,
+    retries: Mutex<Option<AbortHandle>>,
 }
 
 impl Cache {
     /// Manages `directory`, which is `exclusive` if no other program writes to it.
     pub fn new(directory: PathBuf, exclusive: bool) -> Self {
-        Self { directory, exclusive, deleted: AtomicU64::new(0), failed: AtomicU64::new(0), open: Mutex::default() }
+        let (deleted, failed, open, retries) = Default::default();
+        Self { directory, exclusive, deleted, failed, open, retries }
     }
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
@@ -59,8 +67,38 @@ impl Cache {
         self.try_reclaim(meta).map(drop)
     }
 
+    /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the files.
+    pub(super) async fn reclaim_and_retry(self: &Arc<Self>, meta: &Arc<Meta>) -> Result<(), SnapshotError> {
+        // Retries must not keep the database open.
+        let (cache, meta) = (self.clone(), Arc::downgrade(meta));
+        let attempt = move || {
+            let (cache, meta) = (cache.clone(), meta.upgrade());
+            let task = tokio::task::spawn_blocking(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
+            async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
+        };
+        let Some(open_since) = attempt().await? else { return Ok(()) };
+        let retries = tokio::spawn(async move {
+            for retry in 0..RECLAIM_RETRIES {
+                tokio::time::sleep(Duration::from_millis(10 << retry)).await;
+                match attempt().await {
+                    Ok(Some(_)) => {}
+                    Ok(None) => return,
+                    Err(error) => {
+                        return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
+                    }
+                }
+            }
+        });
+        let earlier = self.retries.lock().unwrap_or_else(PoisonError::into_inner).replace(retries.abort_handle());
+        earlier.iter().for_each(AbortHandle::abort);
+        if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries).await.is_err() {
+            tracing::debug!("unused blobs are still open; deleting them in the background");
+        }
+        Ok(())
+    }
+
     /// Like [`Self::reclaim`]. If unused blobs are still open, returns when the latest of them was first found so.
-    pub(super) fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
+    fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = std::mem::take(&mut *open);
         // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
