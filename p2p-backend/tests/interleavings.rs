@@ -13,7 +13,7 @@ use sync::Mutex;
 use sync::atomic::{AtomicUsize, Ordering};
 
 use inflight::{End, FetchGroup, Step};
-use pieces::{Claim, Look, PIECE, PieceSource, Sum, Table};
+use pieces::{Claim, PIECE, PieceLookup, PieceSource, Sum, Table};
 use transfer::upstream::UpstreamError;
 
 #[path = "../src/cache/inflight.rs"]
@@ -162,7 +162,7 @@ fn waiter_sees_end_and_updated_table() {
             }
         });
         let waiter = |fixture: Arc<Fixture>, piece: u64| {
-            let Look::Inflight(mut subscription) = fixture.table.look(piece) else { return };
+            let PieceLookup::Inflight(mut subscription) = fixture.table.look(piece) else { return };
             let mut offset = 0;
             loop {
                 match block_on(subscription.after(offset)) {
@@ -172,7 +172,9 @@ fn waiter_sees_end_and_updated_table() {
                         return;
                     }
                     Step::End(_) => {
-                        assert!(subscription.failed() && !matches!(fixture.table.look(piece), Look::Inflight(_)));
+                        assert!(
+                            subscription.failed() && !matches!(fixture.table.look(piece), PieceLookup::Inflight(_))
+                        );
                         return;
                     }
                 }
@@ -206,7 +208,7 @@ fn fetch_is_notified_when_readers_leave() {
         join(readers);
         late.join().unwrap();
         drop(claims);
-        assert!(matches!(table.look(0), Look::Absent));
+        assert!(matches!(table.look(0), PieceLookup::Absent));
     });
 }
 
