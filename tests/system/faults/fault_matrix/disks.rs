@@ -11,6 +11,7 @@ use nydus_tests::disk::Disk;
 use nydus_tests::node::{Setup, cache};
 use nydus_tests::process::{Process, run};
 use nydus_tests::registry::fixture::Fixture;
+use nydusd::api::Client;
 
 use super::probe::{Probe, expect_ok};
 
@@ -91,8 +92,8 @@ impl FaultyNode {
             self.read_cold(&format!("{call} of nydusd fails")).await?;
             let ends = call == "fdatasync";
             if ends {
-                // nydusd syncs on exit.
-                kill(daemons[0], Signal::SIGTERM)?;
+                // nydusd syncs on exit. Under a container SIGTERM is only a pause, which does not.
+                Client::new(&self.probe.node.nydusd_sockets()[0]).exit().await?;
             }
             failing.wait_for_hit().await?;
             failing.end()?;
