@@ -242,7 +242,12 @@ impl Client {
         self.parse(Method::GET, path, &body)
     }
 
-    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
+    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: Bytes) -> Result<T, ClientError> {
+        let (_, body) = self.call(Method::POST, path, body).await?;
+        self.parse(Method::POST, path, &body)
+    }
+
+    pub(super) async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
         self.call(method, path, body).await.map(drop)
     }
 
@@ -302,7 +307,7 @@ impl Client {
     }
 }
 
-fn json<T: serde::Serialize>(value: &T) -> Bytes {
+pub(super) fn json<T: serde::Serialize>(value: &T) -> Bytes {
     serde_json::to_vec(value).expect("these types have only string keys").into()
 }
 

@@ -61,6 +61,7 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let Value::Object(map) = document else {
         return Err(ConfigError::Unrecognised);
     };
+    super::extensions::cache_limits(document)?;
     let mut ignored = Vec::new();
     match (map.get("version"), map.get("device")) {
         (Some(_), _) => {

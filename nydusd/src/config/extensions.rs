@@ -1,5 +1,7 @@
 //! Keys that only Shoal has. [`Config`](super::Config) cannot take new fields, because other crates construct it.
 
+use nydus_registry::space::{Limits, Size};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -14,11 +16,15 @@ pub struct Extensions {
     pub startup_prefetch: bool,
     /// Whether inode numbers fit 32 bits, for programs without large-file support. Containers then run without `xino`.
     pub small_inode_numbers: bool,
+    /// The limits of the cache directory; `None` if the document names none.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub cache_limits: Option<Limits>,
 }
 
 impl Default for Extensions {
     fn default() -> Self {
-        Self { startup_prefetch: true, small_inode_numbers: false }
+        Self { startup_prefetch: true, small_inode_numbers: false, cache_limits: None }
     }
 }
 
@@ -33,6 +39,25 @@ impl Extensions {
         Self {
             startup_prefetch: table["startup_prefetch"] != false,
             small_inode_numbers: table["small_inode_numbers"] == true,
+            // `resolve` has reported an error.
+            cache_limits: cache_limits(document).ok().flatten(),
         }
+    }
+}
+
+pub(super) fn cache_limits(document: &Value) -> Result<Option<Limits>, ConfigError> {
+    fn parse<T: DeserializeOwned>(table: &Value, at: &str, key: &str) -> Result<Option<T>, ConfigError> {
+        Option::deserialize(&table[key]).map_err(|error| ConfigError::key(format!("{at}.{key}"), error.to_string()))
+    }
+    let (table, at) = match document.get("version") {
+        Some(_) => (&document["cache"]["filecache"], "cache.filecache"),
+        None => (&document["device"]["cache"]["config"], "device.cache.config"),
+    };
+    let quota = parse(table, at, "quota")?.map(|Size(bytes)| bytes);
+    match (quota, parse(table, at, "keep_free")?, parse(table, at, "min_free")?) {
+        (None, None, None) => Ok(None),
+        (quota, keep_free, min_free) => Limits::new(quota, keep_free, min_free)
+            .map(Some)
+            .map_err(|why| ConfigError::key(format!("{at}.min_free"), why)),
     }
 }

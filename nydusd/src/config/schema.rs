@@ -121,6 +121,10 @@ pub(super) struct FileCache {
     pub(super) enable_convergent_encryption: bool,
     #[serde(default)]
     pub(super) encryption_key: String,
+    /// These three are parsed by [`super::extensions`].
+    pub(super) quota: Option<Value>,
+    pub(super) keep_free: Option<Value>,
+    pub(super) min_free: Option<Value>,
 }
 
 #[derive(Serialize, Deserialize)]

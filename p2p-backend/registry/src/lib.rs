@@ -2,7 +2,7 @@
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`input`, `private`, `text`), and may change in any release.
+//! requests, or are shared by all programs (`input`, `private`, `space`, `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
@@ -21,6 +21,8 @@ pub mod overview;
 pub mod private;
 pub mod registry;
 pub mod route;
+#[doc(hidden)]
+pub mod space;
 #[doc(hidden)]
 pub mod text;
 

@@ -1,0 +1,142 @@
+//! The JSON types and the client calls of `/api/v1/cache`, which only Shoal has. Sizes are allocated bytes unless stated otherwise.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use hyper::Method;
+use nydus_registry::space::{Disk, Limits};
+use serde::{Deserialize, Serialize};
+
+use super::client::{Client, ClientError, json};
+
+/// The response to `GET /api/v1/cache`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CacheReport {
+    /// The cache directories of the mounted images.
+    pub directories: Vec<DirectoryReport>,
+}
+
+/// One cache directory. `used` and `blobs` include the files of other daemons; the counters and `images` do not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DirectoryReport {
+    /// The directory.
+    pub path: PathBuf,
+    /// Its limits.
+    pub limits: Limits,
+    /// Its file system.
+    pub disk: Disk,
+    /// All cache files.
+    pub used: u64,
+    /// Evicted or pruned since the daemon started.
+    pub evicted_bytes: u64,
+    /// Plain bytes that were fetched again after their eviction.
+    pub refetched_bytes: u64,
+    /// Plain bytes that were fetched but not cached, for lack of room.
+    pub uncached_bytes: u64,
+    /// The blobs that have files, by id.
+    pub blobs: BTreeMap<String, BlobReport>,
+    /// The mounted images, by mountpoint.
+    pub images: BTreeMap<String, ImageReport>,
+}
+
+/// The files of one blob.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BlobReport {
+    /// Their size.
+    pub used: u64,
+    /// When a chunk was last read or fetched, in seconds since the epoch. Reads from the kernel's page cache do not count.
+    pub last_read: Option<u64>,
+}
+
+/// One mounted image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageReport {
+    /// Its registry and repository, or its directory.
+    pub source: String,
+    /// The number of its containers; `None` if no snapshotter has reported it, and then the image counts as in use.
+    pub containers: Option<u32>,
+    /// The plain size of each blob, by id.
+    pub blobs: BTreeMap<String, u64>,
+}
+
+/// The body of `PUT /api/v1/cache`. A successor inherits it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CacheChange {
+    /// Replaces the limits of all directories.
+    pub limits: Option<Limits>,
+    /// The number of containers, by mountpoint. Other images keep theirs, and unknown mountpoints are ignored.
+    pub containers: BTreeMap<String, u32>,
+}
+
+/// The body of `POST /api/v1/cache/prune`. The daemon prunes its own files, and those that no daemon has open.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Prune {
+    /// Only these blobs.
+    pub blobs: Option<Vec<String>>,
+    /// Only blobs of no image in use.
+    pub unused: bool,
+    /// Stops when the directory has at most this size.
+    pub to: u64,
+}
+
+/// The response to `POST /api/v1/cache/prune`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pruned {
+    /// The bytes that were freed.
+    pub freed: u64,
+    /// The blobs that could not be pruned, each with the reason.
+    pub kept: BTreeMap<String, String>,
+}
+
+/// The body of `POST /api/v1/cache/verify`. The daemon checks its own files, and those that no daemon has open.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Verify {
+    /// Only these blobs.
+    pub blobs: Option<Vec<String>>,
+}
+
+/// The result for one cache file. `POST /api/v1/cache/verify` returns them by file name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Verification {
+    /// The blob's id.
+    pub blob: String,
+    /// Chunks that were compared with their digests.
+    pub chunks: u64,
+    /// Their plain bytes.
+    pub bytes: u64,
+    /// Those chunks that differed or were unreadable. They were evicted, and are fetched again.
+    pub corrupt: u64,
+    /// Why the file could not be checked.
+    pub error: Option<String>,
+}
+
+impl Client {
+    /// Returns what the caches hold.
+    pub async fn cache(&self) -> Result<CacheReport, ClientError> {
+        self.get("/api/v1/cache").await
+    }
+
+    /// Sets the limits, and reports which images are in use.
+    pub async fn change_cache(&self, change: &CacheChange) -> Result<(), ClientError> {
+        self.send(Method::PUT, "/api/v1/cache", json(change)).await
+    }
+
+    /// Frees space. The daemon sets no time limit.
+    pub async fn prune_cache(&self, prune: &Prune) -> Result<Pruned, ClientError> {
+        self.post("/api/v1/cache/prune", json(prune)).await
+    }
+
+    /// Checks cached chunks against their digests. The daemon sets no time limit.
+    pub async fn verify_cache(&self, verify: &Verify) -> Result<BTreeMap<String, Verification>, ClientError> {
+        self.post("/api/v1/cache/verify", json(verify)).await
+    }
+}
