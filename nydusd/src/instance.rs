@@ -3,11 +3,11 @@
 //! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use nydus_rafs::blob::section::SectionError;
-use nydus_rafs::{Bootstrap, FormatError, Ino};
+use nydus_rafs::{BlobId, Bootstrap, FormatError, Ino};
 use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
@@ -111,6 +111,7 @@ pub struct Instance {
     mounted_at: SystemTime,
     owner: (u32, u32),
     stop: CancellationToken,
+    containers: Mutex<Option<u32>>,
     /// These three are computed on first use.
     any_xattrs: OnceLock<bool>,
     paths: OnceLock<paths::Paths>,
@@ -159,6 +160,7 @@ impl Instance {
             mounted_at: SystemTime::now(),
             owner: (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
             stop: CancellationToken::new(),
+            containers: Mutex::default(),
             any_xattrs: OnceLock::new(),
             paths: OnceLock::new(),
             saved_spec: OnceLock::new(),
@@ -198,7 +200,7 @@ impl Instance {
 
     /// Logs the mount. The route has logged its mirrors when it was opened.
     pub fn announce(&self) {
-        let blobs: Vec<&str> = self.blobs.iter().map(|blob| blob.id().as_str()).collect();
+        let blobs: Vec<&str> = self.blob_sizes().map(|(id, _)| id.as_str()).collect();
         tracing::info!(
             mountpoint = %self.spec.mountpoint,
             bootstrap = %self.spec.source.display(),
@@ -287,6 +289,21 @@ impl Instance {
     /// Returns the blobs.
     pub fn blobs(&self) -> &[Arc<BlobReader>] {
         &self.blobs
+    }
+
+    /// Returns the id and the plain size of each blob.
+    pub(crate) fn blob_sizes(&self) -> impl Iterator<Item = (&BlobId, u64)> {
+        self.bootstrap.blobs().iter().map(|blob| (&blob.id, blob.plain_size))
+    }
+
+    /// Returns the number of containers that use the image; `None` unless a snapshotter has reported it.
+    pub(crate) fn containers(&self) -> Option<u32> {
+        *self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the number of containers that use the image. The caller saves the namespace.
+    pub(crate) fn set_containers(&self, containers: u32) {
+        *self.containers.lock().unwrap_or_else(PoisonError::into_inner) = Some(containers);
     }
 
     /// Returns the backend.

@@ -51,6 +51,10 @@ impl Daemon {
         let instance = self.open(spec, extensions)?;
         let old = self.0.namespace.replace(instance.clone())?;
         old.stop();
+        if let Some(containers) = old.containers() {
+            instance.set_containers(containers);
+            self.0.namespace.save();
+        }
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
