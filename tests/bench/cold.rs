@@ -84,7 +84,7 @@ impl Alternative {
         let mut config = json!({
             "device": {
                 "backend": {"type": "registry", "config": {"scheme": "http", "host": fixture.throttle.host, "repo": "image"}},
-                "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}},
+                "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
             },
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
             "fs_prefetch": {"enable": true, "threads_count": 8, "merging_size": 1_048_576, "prefetch_all": false},

@@ -53,7 +53,7 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
     nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let config = json!({
-        "device": {"backend": {"type": "localfs", "config": {"dir": blobs}}, "cache": {"type": "blobcache", "config": {"work_dir": dir}}},
+        "device": {"backend": {"type": "localfs", "config": {"dir": blobs}}, "cache": {"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}}},
         "mode": "direct",
     });
     let request = MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string());

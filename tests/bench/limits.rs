@@ -68,7 +68,7 @@ async fn readers(
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
     nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let backend = json!({"type": "registry", "config": {"scheme": "http", "host": registry, "repo": "silent"}});
-    let cache = json!({"type": "blobcache", "config": {"work_dir": dir}});
+    let cache = json!({"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}});
     let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
     let client = Client::new(&socket);
     client.mount("/1", &MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string())).await?;

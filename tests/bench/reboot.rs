@@ -64,7 +64,7 @@ struct Node {
 impl Node {
     fn new(dir: &Path) -> Result<Self> {
         let template = json!({
-            "device": {"backend": {"type": "localfs", "config": {"dir": dir}}, "cache": {"type": "blobcache", "config": {}}},
+            "device": {"backend": {"type": "localfs", "config": {"dir": dir}}, "cache": {"type": "blobcache", "config": {"keep_free": "0%"}}},
             "mode": "direct", "enable_xattr": true,
         });
         std::fs::write(dir.join("template.json"), template.to_string())?;

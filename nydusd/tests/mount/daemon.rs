@@ -60,7 +60,7 @@ impl Sandbox {
             "device": {
                 "id": "test",
                 "backend": backend,
-                "cache": {"type": "blobcache", "config": {"work_dir": self.path("cache")}},
+                "cache": {"type": "blobcache", "config": {"work_dir": self.path("cache"), "keep_free": "0%"}},
             },
             "mode": "direct", "enable_xattr": true,
         })
