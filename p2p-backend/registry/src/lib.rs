@@ -2,11 +2,13 @@
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`input`, `private`, `space`, `text`), and may change in any release.
+//! requests, or are shared by all programs (`control`, `input`, `private`, `space`, `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
 pub mod config;
+#[doc(hidden)]
+pub mod control;
 pub mod credentials;
 mod error;
 pub mod go_flags;

@@ -10,6 +10,7 @@
 //! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
+mod eviction;
 mod health;
 mod priority;
 mod renewal;

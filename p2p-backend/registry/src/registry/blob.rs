@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT_ENCODING, RANGE};
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
 
@@ -248,6 +248,36 @@ impl Client {
         let call = self.blob_call(Method::HEAD, repository, digest, request).await?;
         let response = self.call(&call).await?;
         self.expect(&call.method, response, &[StatusCode::OK]).await.map(drop)
+    }
+
+    /// Sends HEAD with the header `question`, and returns the mirror's header of the same name.
+    pub(crate) async fn ask_mirror(
+        &self,
+        repository: &str,
+        digest: &str,
+        question: HeaderName,
+    ) -> Result<Option<HeaderValue>, RegistryError> {
+        let mut call = self.blob_call(Method::HEAD, repository, digest, &BlobRequest::default()).await?;
+        call.own_headers.insert(&question, HeaderValue::from_static("?"));
+        let response = self.call(&call).await?;
+        let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
+        Ok(response.headers().get(question).filter(|answer| *answer != "?").cloned())
+    }
+
+    /// Checks that the registry has a blob and accepts the credential, without a cached redirect target.
+    pub(crate) async fn revalidate_blob(&self, repository: &str, digest: &str) -> Result<(), RegistryError> {
+        match self.head_blob(repository, digest, &BlobRequest::default()).await {
+            // Pull-through caches answer HEAD only for blobs that they have already fetched.
+            Err(error) if is_head_unsupported(&error) || error.status() == Some(StatusCode::NOT_FOUND) => {}
+            outcome => return outcome.map(drop),
+        }
+        let request = BlobRequest::range(0..1);
+        let call = Call { revalidate: true, ..self.blob_call(Method::GET, repository, digest, &request).await? };
+        self.stream(self.fetch(&call).await?, &request).map(drop)
+    }
+
+    pub(crate) async fn uses_tls(&self) -> Result<bool, RegistryError> {
+        Ok(self.url("v2/").await?.scheme() == "https")
     }
 
     /// Opens a blob or a range of it. The stream yields exactly the requested bytes, or fails.

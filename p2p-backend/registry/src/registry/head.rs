@@ -17,6 +17,34 @@ pub const PRIORITY: &str = "x-dragonfly-priority";
 /// Makes a mirror fetch the range of a HEAD request as it would for GET, which raises a prefetch of the same bytes.
 #[doc(hidden)]
 pub const AWAITED: &str = "x-shoal-awaited";
+/// Makes a mirror check a HEAD request upstream, whatever it has cached. It then repeats the header with the value `1`.
+#[doc(hidden)]
+pub const CONFIRM: &str = "x-shoal-confirm";
+/// Makes a mirror answer HEAD with the ranges on its disk, in a header of the same name ([`format_ranges`]).
+#[doc(hidden)]
+pub const CACHED: &str = "x-shoal-cached";
+/// So many ranges fit the 8 KiB that proxies allow for a header.
+const MAX_RANGES: usize = 256;
+
+/// Writes the longest of these ranges in order, as `first-last,first-last`.
+#[doc(hidden)]
+pub fn format_ranges(mut ranges: Vec<Range<u64>>) -> String {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_by_key(|range| std::cmp::Reverse(range.end - range.start));
+    ranges.truncate(MAX_RANGES);
+    ranges.sort_by_key(|range| range.start);
+    ranges.iter().map(|range| format!("{}-{}", range.start, range.end - 1)).collect::<Vec<_>>().join(",")
+}
+
+/// Reads what [`format_ranges`] writes; none if it is malformed, or the ranges are out of order.
+pub(crate) fn parse_ranges(text: &str) -> Option<Vec<Range<u64>>> {
+    let range = |text: &str| {
+        let (first, last) = text.split_once('-')?;
+        Some(first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?).filter(|range| !range.is_empty())
+    };
+    let ranges: Vec<_> = text.split_terminator(',').take(MAX_RANGES).map(range).collect::<Option<_>>()?;
+    ranges.is_sorted_by(|one, next| one.end <= next.start).then_some(ranges)
+}
 
 /// How to extract the requested bytes from a body.
 #[derive(Debug, PartialEq, Eq)]
@@ -201,6 +229,16 @@ mod tests {
             let planned = plan_body(status, &headers(pairs), length, Some(&(10..20)));
             assert!(matches!(planned, Err(BodyError::Form(_))), "{pairs:?}: {planned:?}");
         }
+    }
+
+    #[test]
+    fn range_lists_are_bounded_and_sorted() {
+        assert_eq!(parse_ranges(&format_ranges(vec![7..9, 0..5])), Some(vec![0..5, 7..9]));
+        assert_eq!(parse_ranges(""), Some(Vec::new()));
+        let many = (0..1000).map(|at| at * 2000..at * 2001 + 1).collect();
+        let longest = parse_ranges(&format_ranges(many)).unwrap();
+        assert_eq!((longest.len(), longest[0].start), (MAX_RANGES, 744 * 2000));
+        assert_eq!(["1", "5-4", "4-9,0-1", "0-18446744073709551615"].map(parse_ranges), [None, None, None, None]);
     }
 
     #[test]

@@ -168,6 +168,19 @@ impl Other {
 }
 
 impl Route {
+    /// Looks up the alternatives that hold `blob`.
+    pub(super) async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
+        let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
+        // The known ones are still worth trying.
+        let _late = timeout_at(deadline, alternatives.look_up()).await;
+        let (mut seen, mut routes) = (vec![Place::Own], Vec::new());
+        while let Some(Place::Other(other)) = alternatives.next(blob, Avoid::Nothing, &seen) {
+            routes.extend(other.route(&self.0.options, deadline).await.ok().cloned());
+            seen.push(Place::Other(other));
+        }
+        routes
+    }
+
     /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
     /// others are logged.
     pub(super) async fn request_any(

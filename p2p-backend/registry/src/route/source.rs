@@ -145,6 +145,10 @@ impl Source {
         lock(&self.health).down_since()
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        lock(&self.health).paused(Instant::now()).is_some()
+    }
+
     pub(super) async fn send(
         &self,
         repository: &str,

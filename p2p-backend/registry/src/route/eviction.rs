@@ -1,0 +1,172 @@
+//! What a cache asks before it evicts: whether a blob can be fetched again, and which bytes of it the mirror has.
+//!
+//! Neither question counts as a read, or changes the health of a source.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::HeaderName;
+use nydus_rafs::BlobId;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::source::{Kind, Source};
+use super::sources::Sources;
+use super::{Avoid, Backend, Route, SourceError};
+use crate::error::Failure;
+use crate::registry::RegistryError;
+use crate::registry::head::{CACHED, CONFIRM, parse_ranges};
+
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+/// The next source is asked too when one has not answered for this long.
+const HEDGE: Duration = Duration::from_millis(500);
+const MIRRORED_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Route {
+    /// Succeeds if an origin of `blob` has just been seen to have it and to accept the credential. Takes at most 3 s.
+    ///
+    /// A mirror counts only if it states that it has asked its own upstream, since it may evict too.
+    #[doc(hidden)]
+    pub async fn confirm(&self, blob: &BlobId) -> Result<(), SourceError> {
+        let deadline = Instant::now() + CONFIRM_TIMEOUT;
+        let attempt = |is_own: bool| async move {
+            if is_own {
+                return self.confirm_own(blob, deadline).await.map_err(Some);
+            }
+            let routes = self.other_routes(blob, deadline).await;
+            let attempts: Vec<_> = routes.iter().map(|route| route.confirm_own(blob, deadline)).collect();
+            first_success(attempts).await.map_err(|_| None)
+        };
+        let outcome = timeout_at(deadline + HEDGE / 10, first_success(vec![attempt(true), attempt(false)])).await;
+        let error = match outcome {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(errors)) => errors.into_iter().flatten().next(),
+            Err(_) => None,
+        };
+        Err(error.unwrap_or_else(|| Failure::Deadline(None).into_error(self.place(), blob.clone(), CONFIRM_TIMEOUT)))
+    }
+
+    async fn confirm_own(&self, blob: &BlobId, deadline: Instant) -> Result<(), SourceError> {
+        let failure = match &self.0.backend {
+            Backend::LocalFs(local) => return local.size(blob).await.map(drop),
+            Backend::Memory(memory) => return memory.size(blob).await.map(drop),
+            Backend::Registry(sources) => match sources.confirm(blob, deadline).await {
+                Ok(()) => return Ok(()),
+                Err(failure) => failure,
+            },
+        };
+        Err(failure.into_error(self.place(), blob.clone(), CONFIRM_TIMEOUT))
+    }
+
+    /// Returns the sorted stored ranges of `blob` that the first healthy mirror has on its disk; none if it does not say within 1 s.
+    #[doc(hidden)]
+    pub async fn mirrored(&self, blob: &BlobId) -> Vec<Range<u64>> {
+        let Backend::Registry(sources) = &self.0.backend else { return Vec::new() };
+        let is_healthy_mirror = |source: &Arc<Source>| source.is_mirror() && source.down_since().is_none();
+        let Some(mirror) = sources.choose(Avoid::Nothing).into_iter().find(is_healthy_mirror) else {
+            return Vec::new();
+        };
+        let digest = format!("sha256:{blob}");
+        let asked = mirror.client.ask_mirror(&sources.repository, &digest, HeaderName::from_static(CACHED));
+        match timeout(MIRRORED_TIMEOUT, asked).await {
+            Ok(Ok(answer)) => answer.and_then(|ranges| parse_ranges(ranges.to_str().ok()?)).unwrap_or_default(),
+            failure => {
+                tracing::debug!(source = %mirror.name, %blob, ?failure, "the mirror did not list its ranges");
+                Vec::new()
+            }
+        }
+    }
+}
+
+impl Sources {
+    async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
+        let (digest, credentials) = (format!("sha256:{blob}"), self.credentials_seen());
+        let round = || async {
+            // The registry first: its answer is the shortest proof.
+            let sources = self.choose(Avoid::Mirrors);
+            let open = sources.iter().filter(|source| !source.is_paused());
+            let attempts: Vec<_> = open.map(|source| self.confirm_at(source, &digest, deadline)).collect();
+            let errors = match first_success(attempts).await {
+                Ok(()) => return Ok(()),
+                Err(errors) => errors.into_iter().flatten(),
+            };
+            let failures = errors.map(|error| match (&error, error.status().map(|status| status.as_u16())) {
+                (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
+                (_, Some(404 | 410)) => Failure::Missing(error),
+                _ => Failure::Unavailable(error),
+            });
+            let rank = |failure: &Failure| match failure {
+                Failure::Denied(_) => 0,
+                Failure::Missing(_) => 1,
+                Failure::Unavailable(_) | Failure::Deadline(_) => 2,
+            };
+            Err(failures.min_by_key(rank).unwrap_or(Failure::Deadline(None)))
+        };
+        match round().await {
+            Err(Failure::Denied(_)) if self.has_newer_credential(credentials, deadline).await => round().await,
+            outcome => outcome,
+        }
+    }
+
+    /// Fails without an error if the source is late, or answers from its cache.
+    async fn confirm_at(&self, source: &Source, digest: &str, deadline: Instant) -> Result<(), Option<RegistryError>> {
+        let asked = async {
+            // A proxy only tunnels TLS.
+            if source.kind == Kind::Origin || (source.kind == Kind::Proxy && source.client.uses_tls().await?) {
+                return source.client.revalidate_blob(&self.repository, digest).await.map(|()| true);
+            }
+            let answer = source.client.ask_mirror(&self.repository, digest, HeaderName::from_static(CONFIRM)).await?;
+            Ok(answer.is_some())
+        };
+        match timeout_at(deadline, asked).await {
+            Ok(Ok(true)) => Ok(()),
+            Ok(Err(error)) => Err(Some(error)),
+            Ok(Ok(false)) | Err(_) => Err(None),
+        }
+    }
+}
+
+/// Starts each attempt when the one before has failed or is slow. Returns all errors if none succeeds.
+async fn first_success<E>(attempts: Vec<impl Future<Output = Result<(), E>>>) -> Result<(), Vec<E>> {
+    let mut waiting = attempts.into_iter();
+    let (mut running, mut errors) = (FuturesUnordered::new(), Vec::new());
+    loop {
+        running.extend(waiting.next());
+        match timeout(HEDGE, running.next()).await {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(error))) => errors.push(error),
+            Ok(None) => return Err(errors),
+            Err(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, LocalFs};
+    use crate::route::Alternative;
+    use crate::{Credential, CredentialSource, RouteOptions};
+
+    #[tokio::test]
+    async fn confirm_asks_the_alternatives_too() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let config = |dir: &tempfile::TempDir| {
+            Config::LocalFs(LocalFs { dir: dir.path().to_str().unwrap().to_owned(), ..LocalFs::default() })
+        };
+        let listed = vec![Alternative::new(config(&other), None, None)];
+        let renewal = CredentialSource::new(|| async { Ok(Credential::Anonymous) })
+            .with_alternatives(move || std::future::ready(Ok(listed.clone())));
+        let route = Route::open(&config(&own), RouteOptions { renewal: Some(renewal), ..Default::default() }).unwrap();
+        let blob: BlobId = "b".parse().unwrap();
+        let confirm = || {
+            let (route, blob) = (route.clone(), blob.clone());
+            tokio::spawn(async move { (route.confirm(&blob).await.is_ok(), route.mirrored(&blob).await) })
+        };
+        assert_eq!(confirm().await.unwrap(), (false, Vec::new()));
+        std::fs::write(other.path().join("b"), "alt").unwrap();
+        assert_eq!(confirm().await.unwrap(), (true, Vec::new()));
+    }
+}
