@@ -8,16 +8,25 @@
 //!
 //! Bytes enter as [`Verified`](nydus_rafs::Verified) under a claim, and leave under a pin. An image reads only bytes that matched the
 //! digest in its own bootstrap.
+//!
+//! The limits: `room` admits writes, `evictor` measures and decides how much must go, `eviction` chooses it, `blob::removal` punches it out.
 
 mod blob;
 mod chunk_map;
 mod claim;
 mod directory;
+mod eviction;
+mod evictor;
 mod file;
+mod history;
+mod inventory;
 mod layout;
+mod maintenance;
 mod memory;
+mod peers;
 mod pin;
 pub(crate) mod ranges;
+mod room;
 mod state;
 mod usage;
 mod view;
@@ -26,6 +35,7 @@ pub(crate) use blob::Stored;
 pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
 pub(crate) use directory::CacheDir;
 pub use directory::CacheError;
+pub(crate) use eviction::{Availability, Images};
 pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
 pub(crate) use state::{ChunkState, Event};

@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use nydus_registry::http::Pools;
+use nydus_registry::space::Limits;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +27,7 @@ use crate::instance::{Instance, InstanceError};
 use crate::log::LevelControl;
 use crate::reader::Store;
 
+mod cache;
 mod mounts;
 mod reopen;
 mod takeover;
@@ -136,6 +138,8 @@ struct Inner {
     pools: Pools,
     state: Mutex<State>,
     stores: Mutex<HashMap<PathBuf, Store>>,
+    /// By directory, for a successor.
+    cache_limits: Mutex<BTreeMap<String, Limits>>,
     /// Mountpoints with an operation in progress. `changed` is notified when one ends.
     busy_mountpoints: Mutex<HashSet<String>>,
     changed: Condvar,
@@ -171,6 +175,7 @@ impl Daemon {
             pools: Pools::default(),
             state: Mutex::new(state),
             stores: Mutex::default(),
+            cache_limits: Mutex::default(),
             busy_mountpoints: Mutex::default(),
             changed: Condvar::new(),
             dynamic: Mutex::default(),

@@ -190,7 +190,13 @@ impl Instance {
             bootstrap: self.bootstrap.clone(),
             blobs: self.blobs.iter().map(|blob| blob.fetcher.clone()).collect(),
             route: self.route.clone(),
-            cache_dir: self.store.context.dir.path().map(Path::to_owned),
+            cache_dir: self
+                .store
+                .context
+                .dir
+                .path()
+                .filter(|_| self.store.context.dir.keeps_files())
+                .map(Path::to_owned),
             config: self.spec.config.rafs.prefetch,
             startup_prefetch: self.extensions.startup_prefetch,
             files: self.spec.prefetch_files.clone(),

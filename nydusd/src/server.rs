@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::address::Address;
+use crate::api::cache::{CacheChange, Prune, Verify};
 use crate::api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use crate::daemon::{Daemon, DaemonError, Ending};
 use crate::fuse::namespace::TreeError;
@@ -163,6 +164,10 @@ enum Call {
     Profile(Option<String>),
     Trace,
     SetTrace(bool),
+    Cache,
+    ChangeCache(CacheChange),
+    PruneCache(Prune),
+    VerifyCache(Verify),
 }
 
 impl Call {
@@ -204,6 +209,10 @@ impl Call {
             "/api/v1/profile" if get => without_body(Self::Profile(id())),
             "/api/v1/trace" if get => without_body(Self::Trace),
             "/api/v1/trace" if put => Ok(Self::SetTrace(parse_body::<TraceChange>(body)?.enable)),
+            "/api/v1/cache" if get => without_body(Self::Cache),
+            "/api/v1/cache" if put => Ok(Self::ChangeCache(parse_body(body)?)),
+            "/api/v1/cache/prune" if *method == Method::POST => Ok(Self::PruneCache(parse_body(body)?)),
+            "/api/v1/cache/verify" if *method == Method::POST => Ok(Self::VerifyCache(parse_body(body)?)),
             "/api/v2/blobs" if put && !body.is_empty() => Ok(Self::PutBlob),
             "/api/v2/blobs" if *method == Method::DELETE => without_body(Self::DeleteBlob),
             "/api/v1/daemon"
@@ -225,6 +234,9 @@ impl Call {
             | "/api/v1/metrics/prefetch"
             | "/api/v1/profile"
             | "/api/v1/trace"
+            | "/api/v1/cache"
+            | "/api/v1/cache/prune"
+            | "/api/v1/cache/verify"
             | "/api/v2/blobs" => Err(bad_request()),
             _ => Err(ApiError::new(StatusCode::NOT_FOUND, "NoRoute")),
         }
@@ -319,6 +331,12 @@ async fn blocking<T: Send + 'static>(
     joined.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))
 }
 
+/// Runs `work`, which takes as long as the cache is large, on a blocking thread.
+async fn on_cache<T: Serialize>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Reply, ApiError> {
+    let reply = move || Reply::json(&work().map_err(|error| ApiError::internal(error.to_string()))?);
+    tokio::task::spawn_blocking(reply).await.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))?
+}
+
 async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
     let no_content = |()| Reply::NoContent;
     let event = |context, result: Result<(), DaemonError>| {
@@ -364,6 +382,16 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         },
         Call::Config(id) => metrics::config(&daemon, id.as_deref()),
         Call::SetConfig(id, values) => metrics::set_config(&daemon, id.as_deref(), &values),
+        Call::Cache => on_cache(move || daemon.cache_report()).await,
+        Call::ChangeCache(change) => {
+            let change = move |daemon: &Daemon| {
+                daemon.change_cache(&change);
+                Ok(())
+            };
+            event("Configure", blocking(&daemon, change).await?)
+        }
+        Call::PruneCache(prune) => on_cache(move || daemon.prune_cache(&prune)).await,
+        Call::VerifyCache(verify) => on_cache(move || daemon.verify_cache(&verify)).await,
         Call::PutBlob | Call::DeleteBlob => {
             Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "BlobObjects(DaemonAbnormal(Unsupported))"))
         }

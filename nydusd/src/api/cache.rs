@@ -103,7 +103,7 @@ pub struct Verify {
     pub blobs: Option<Vec<String>>,
 }
 
-/// The result for one cache file. `POST /api/v1/cache/verify` returns them by file name.
+/// The result for one cache file. `POST /api/v1/cache/verify` returns them by path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verification {

@@ -3,30 +3,43 @@
 //! Images share a chunk if its plain range and digest are equal. An image that conflicts with an open one gets a separate cache file. One
 //! that conflicts only with old records replaces them; they are erased before their bytes are overwritten.
 
+mod removal;
+
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use nydus_rafs::{BlobId, Chunk, Verified};
+use nydus_rafs::{BlobId, Chunk, Verified as VerifiedChunk};
+use nydus_registry::private;
 
 use super::chunk_map::{Record, overlapping};
 use super::claim::{Claim, Claims};
+use super::directory::Shared;
 use super::file::{CacheFile, MODIFIED, Written};
-use super::layout::{Layout, same_bytes};
-use super::memory::MemoryFallback;
-use super::state::{ChunkState, Slot};
+use super::layout::{BLOCK, Layout, same_bytes};
+use super::ranges;
+use super::state::{ChunkState, Slot, millis};
+pub(crate) use removal::Verified;
+
+/// The least time between two attempts of writers to open a cache file.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct BlobCache {
     blob: BlobId,
-    /// `None`: the blob is read through the memory fallback.
-    file: Option<CacheFile>,
+    plain_size: u64,
+    shared: Arc<Shared>,
+    /// `None`: the blob is read through the memory fallback. Changes only within [`Self::exclusively`].
+    file: RwLock<Option<Arc<CacheFile>>>,
+    /// The file whose descriptor the released library has handed out.
+    lent: OnceLock<Arc<CacheFile>>,
+    last_reopen: Mutex<Option<Instant>>,
     claims: Arc<Claims>,
     layouts: Mutex<Vec<Weak<Layout>>>,
-    memory: Arc<MemoryFallback>,
-    verify: bool,
-    /// Shared while a chunk is written and committed, exclusive during an invalidation: no write from before it is committed after it.
+    /// Shared while a chunk is written and committed, exclusive while chunks are invalidated or evicted.
     commit_lock: RwLock<()>,
     /// A read is discarded if this changes while it runs.
     invalidations: AtomicU64,
@@ -44,21 +57,85 @@ pub(crate) enum Stored {
 }
 
 impl BlobCache {
-    pub(super) fn new(blob: BlobId, file: Option<CacheFile>, memory: Arc<MemoryFallback>, verify: bool) -> Self {
-        Self {
-            blob,
-            file,
-            claims: Arc::default(),
-            layouts: Mutex::default(),
-            memory,
-            verify,
-            commit_lock: RwLock::default(),
-            invalidations: AtomicU64::new(0),
-        }
+    /// Has no file until [`Self::attach`].
+    pub(super) fn new(blob: BlobId, plain_size: u64, shared: Arc<Shared>) -> Self {
+        let (file, lent, last_reopen, claims, layouts, commit_lock, invalidations) = Default::default();
+        Self { blob, plain_size, shared, file, lent, last_reopen, claims, layouts, commit_lock, invalidations }
     }
 
-    pub(super) fn file(&self) -> Option<&CacheFile> {
-        self.file.as_ref()
+    pub(super) fn file(&self) -> Option<Arc<CacheFile>> {
+        self.file.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_file(&self, file: Option<Arc<CacheFile>>) {
+        *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
+    }
+
+    /// Returns the file, and keeps it open for good.
+    pub(super) fn lend_file(&self) -> Option<&CacheFile> {
+        let file = self.file()?;
+        Some(self.lent.get_or_init(|| file))
+    }
+
+    /// Returns whether a fetched chunk would be cached.
+    pub(super) fn admits(&self) -> bool {
+        self.file().is_some() && self.shared.room.admits()
+    }
+
+    /// Returns the last read before the file was opened, and the last of all, in milliseconds since the epoch.
+    pub(super) fn read_times(&self) -> (u64, u64) {
+        self.file().map_or((0, 0), |file| file.read_times())
+    }
+
+    pub(super) fn touch<'s>(&self, slots: impl IntoIterator<Item = &'s Slot>) {
+        let now = millis(SystemTime::now());
+        slots.into_iter().for_each(|slot| slot.touch(now));
+        self.file.read().unwrap_or_else(PoisonError::into_inner).iter().for_each(|file| file.touch(now));
+    }
+
+    fn lock_layouts(&self) -> (MutexGuard<'_, Vec<Weak<Layout>>>, Vec<Arc<Layout>>) {
+        let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
+        layouts.retain(|layout| layout.strong_count() > 0);
+        let open = layouts.iter().filter_map(Weak::upgrade).collect();
+        (layouts, open)
+    }
+
+    pub(super) fn layouts(&self) -> Vec<Arc<Layout>> {
+        self.lock_layouts().1
+    }
+
+    /// Runs `work` on the layouts, while no chunk is written and no image is added.
+    fn exclusively<T>(&self, work: impl FnOnce(&[Arc<Layout>]) -> T) -> T {
+        let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let (_locked, layouts) = self.lock_layouts();
+        work(&layouts)
+    }
+
+    /// Starts to use `file`, unless there is one already or its chunk map can be neither read nor updated.
+    pub(super) fn attach(&self, file: CacheFile) {
+        self.exclusively(|layouts| {
+            if self.file().is_none() {
+                self.set_file(Some(Arc::new(file)));
+                if self.load_states(layouts.iter().flat_map(|it| it.chunks().iter().zip(it.slots()))).is_err() {
+                    self.set_file(None);
+                }
+            }
+        });
+    }
+
+    /// Tries to open a file if there is none: it may have been deleted, or the disk may have recovered.
+    fn reopen(&self) {
+        let Some(dir) = self.shared.path.as_deref().filter(|_| self.file().is_none()) else { return };
+        let mut last = self.last_reopen.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.file().is_some() || last.is_some_and(|last| last.elapsed() < REOPEN_INTERVAL) {
+            return;
+        }
+        match private::create_dir(dir).and_then(|()| CacheFile::open(dir, &self.blob, self.plain_size, Duration::ZERO))
+        {
+            Ok(file) => file.into_iter().for_each(|file| self.attach(file)),
+            Err(error) => tracing::debug!(blob = %self.blob, %error, "still cannot open cache file"),
+        }
+        *last = self.file().is_none().then(Instant::now);
     }
 
     pub(super) fn claims(&self) -> &Arc<Claims> {
@@ -67,9 +144,7 @@ impl BlobCache {
 
     /// Returns the layout for an image's chunks, which are sorted and do not overlap.
     pub(super) fn adopt(&self, chunks: &[Chunk]) -> Result<Arc<Layout>, Conflict> {
-        let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
-        layouts.retain(|layout| layout.strong_count() > 0);
-        let open: Vec<Arc<Layout>> = layouts.iter().filter_map(Weak::upgrade).collect();
+        let (mut layouts, open) = self.lock_layouts();
         if let Some(same) = open.iter().find(|layout| layout.chunks() == chunks) {
             return Ok(same.clone());
         }
@@ -77,39 +152,44 @@ impl BlobCache {
         for layout in &open {
             share(layout, chunks, &mut slots)?;
         }
-        self.load_states(chunks, &mut slots)?;
-        let slots =
-            slots.into_iter().map(|slot| slot.unwrap_or_else(|| Arc::new(Slot::new(ChunkState::Absent)))).collect();
-        let layout = Arc::new(Layout::new(chunks.to_vec(), slots));
+        let new = chunks.iter().zip(&mut slots).filter(|(_, slot)| slot.is_none());
+        let new: Vec<_> =
+            new.map(|(chunk, slot)| (chunk, &*slot.insert(Arc::new(Slot::new(ChunkState::Absent))))).collect();
+        self.load_states(new.into_iter())?;
+        let layout = Arc::new(Layout::new(chunks.to_vec(), slots.into_iter().flatten().collect()));
         layouts.push(Arc::downgrade(&layout));
         Ok(layout)
     }
 
-    /// Loads the state of chunks without a slot from the chunk map, and erases records that conflict with them.
-    fn load_states(&self, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
-        let Some(map) = self.file().and_then(CacheFile::map) else { return Ok(()) };
+    /// Loads the state of absent chunks from the chunk map, and erases records that conflict with them.
+    fn load_states<'c>(&self, chunks: impl Iterator<Item = (&'c Chunk, &'c Arc<Slot>)>) -> Result<(), Conflict> {
+        let file = self.file();
+        let Some(map) = file.as_deref().and_then(CacheFile::map) else { return Ok(()) };
         let records = map.records().map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Conflict
         })?;
-        let mut conflicting = Vec::new();
-        for (chunk, slot) in chunks.iter().zip(slots).filter(|(_, slot)| slot.is_none()) {
+        let (mut found, mut conflicting) = (Vec::new(), Vec::new());
+        for (chunk, slot) in chunks {
             match records.get(&chunk.plain.start) {
-                Some(one) if one.matches(chunk) => *slot = Some(Arc::new(Slot::new(self.initial_state(one, chunk)))),
-                _ => conflicting.extend(overlapping(&records, &chunk.plain)),
+                Some(one) if one.matches(chunk) => found.push((slot, self.initial_state(one, chunk))),
+                _ => conflicting.extend(overlapping(&records, &chunk.plain).iter().map(|at| records[at].plain.clone())),
             }
         }
-        conflicting.sort_unstable();
-        conflicting.dedup();
-        map.erase(conflicting.iter().filter_map(|start| records.get(start))).map_err(|error| {
-            tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
-            Conflict
-        })
+        let conflicting: Vec<Range<u64>> = ranges::merge(conflicting);
+        if !conflicting.is_empty() {
+            map.retain(|record| !ranges::overlaps(&conflicting, &record.plain)).map_err(|error| {
+                tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
+                Conflict
+            })?;
+        }
+        found.into_iter().for_each(|(slot, state)| self.claims.mark_found(slot, state));
+        Ok(())
     }
 
     fn initial_state(&self, record: &Record, chunk: &Chunk) -> ChunkState {
         let checkable = chunk.digest.is_some();
-        match (record.is_trusted, record.verified || !self.verify, checkable) {
+        match (record.is_trusted, record.verified || !self.shared.verify, checkable) {
             (true, true, _) | (true, false, false) => ChunkState::Ready,
             (_, _, true) => ChunkState::Unverified,
             (false, _, false) => ChunkState::Absent,
@@ -117,26 +197,35 @@ impl BlobCache {
     }
 
     /// Publishes a chunk to its waiters and stores it.
-    pub(super) fn insert(&self, claim: Claim, verified: Verified<'_>) -> (Bytes, Stored) {
+    pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_>) -> (Bytes, Stored) {
         debug_assert!(std::ptr::eq(claim.chunk(), verified.chunk()));
         let (checked, bytes) = (verified.is_checked(), Bytes::from(verified.into_bytes()));
+        self.shared.history.note_fetch(&self.blob, &claim.chunk().plain);
         let stored = self.store(claim, &bytes, checked);
+        if stored == Stored::Memory {
+            self.shared.history.uncached.add(bytes.len() as u64);
+        }
         (bytes, stored)
     }
 
     pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
-        let Some((bytes, checked)) = self.memory.get(self.key(claim.chunk())) else { return Err(claim) };
+        let Some((bytes, checked)) = self.shared.memory.get(self.key(claim.chunk())) else { return Err(claim) };
         self.store(claim, &bytes, checked);
         Ok(bytes)
     }
 
     fn store(&self, claim: Claim, bytes: &Bytes, checked: bool) -> Stored {
         claim.publish(bytes.clone());
+        let plain = &claim.chunk().plain;
+        let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
         for _ in 0..2 {
+            let Some(_room) = self.shared.room.reserve(size) else { break };
+            self.reopen();
             let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
-            let Some(file) = &self.file else { break };
+            let Some(file) = self.file() else { break };
             match file.write(claim.chunk(), bytes, checked) {
                 Ok(Written::Yes) => {
+                    self.touch([claim.slot()]);
                     claim.commit();
                     return Stored::File;
                 }
@@ -145,12 +234,15 @@ impl BlobCache {
                     self.invalidate(MODIFIED);
                 }
                 Err(error) => {
-                    self.memory.warn_throttled(&self.blob, &error);
+                    self.shared.memory.warn_throttled(&self.blob, &error);
+                    if private::is_full(&error) {
+                        self.shared.room.no_space(size);
+                    }
                     break;
                 }
             }
         }
-        self.memory.put(self.key(claim.chunk()), (bytes.clone(), checked));
+        self.shared.memory.put(self.key(claim.chunk()), (bytes.clone(), checked));
         drop(claim);
         Stored::Memory
     }
@@ -162,22 +254,26 @@ impl BlobCache {
     /// Marks all ready chunks as unverified.
     pub(super) fn invalidate(&self, why: &'static str) {
         tracing::warn!(blob = %self.blob, why, "cache file invalidated; its chunks are verified again on next use");
-        let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
-        let layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
-        self.invalidations.fetch_add(1, Ordering::SeqCst);
-        for layout in layouts.iter().filter_map(Weak::upgrade) {
-            for (chunk, slot) in layout.chunks().iter().zip(layout.slots()) {
-                // A chunk without a digest cannot be verified.
-                self.claims
-                    .mark_lost(slot, if chunk.digest.is_some() { ChunkState::Unverified } else { ChunkState::Absent });
+        // A chunk without a digest cannot be verified.
+        let lose =
+            |chunk: &Chunk| Some(if chunk.digest.is_some() { ChunkState::Unverified } else { ChunkState::Absent });
+        let restore = || {
+            if let Some(Err(error)) = self.file().map(|file| file.restore()) {
+                tracing::warn!(blob = %self.blob, %error, "cannot reopen cache file");
             }
+        };
+        self.exclusively(|layouts| self.reset(layouts, lose, restore));
+    }
+
+    /// Gives cached chunks the state that `lose` returns, pinned or not, and then lets `change` alter the file. Running reads are repeated.
+    fn reset(&self, layouts: &[Arc<Layout>], lose: impl Fn(&Chunk) -> Option<ChunkState>, change: impl FnOnce()) {
+        for (chunk, slot) in layouts.iter().flat_map(|layout| layout.chunks().iter().zip(layout.slots())) {
+            lose(chunk).into_iter().for_each(|state| self.claims.mark_lost(slot, state));
         }
-        // Last: while the file is truncated, a concurrent read gets an error rather than zeros.
-        if let Some(file) = &self.file
-            && let Err(error) = file.restore()
-        {
-            tracing::warn!(blob = %self.blob, %error, "cannot reopen cache file");
-        }
+        // The first for reads that saw a chunk ready, the second for verifications that read the file before the change.
+        self.invalidations.fetch_add(1, Ordering::SeqCst);
+        change();
+        self.invalidations.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(super) fn invalidations(&self) -> u64 {
@@ -186,7 +282,7 @@ impl BlobCache {
 
     /// Returns `false`, and invalidates the cache, if another program has modified the file.
     pub(super) fn is_intact(&self) -> bool {
-        let is_intact = self.file.as_ref().is_none_or(CacheFile::is_intact);
+        let is_intact = self.file().is_none_or(|file| file.is_intact());
         if !is_intact {
             self.invalidate(MODIFIED);
         }
@@ -195,7 +291,7 @@ impl BlobCache {
 
     pub(super) fn revalidate(&self, mut claim: Claim) -> Result<Bytes, Claim> {
         let invalidations = self.invalidations();
-        let (Some(file), Some(bytes)) = (&self.file, self.read_verified(claim.chunk())) else {
+        let (Some(file), Some(bytes)) = (self.file(), self.read_verified(claim.chunk())) else {
             claim.mark_absent();
             return Err(claim);
         };
@@ -212,15 +308,17 @@ impl BlobCache {
     pub(super) fn read_verified(&self, chunk: &Chunk) -> Option<Bytes> {
         let mut bytes = vec![0; usize::try_from(chunk.plain_len()).ok()?];
         self.file()?.read(&mut bytes, chunk.plain.start).ok()?;
-        Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())
+        Some(VerifiedChunk::check(chunk, bytes).ok()?.into_bytes().into())
     }
 
     /// Handles a read error in a ready chunk.
     pub(super) fn mark_unreadable(&self, slot: &Slot, error: &io::Error) {
-        match &self.file {
+        match self.file() {
+            // It was released during the read, and all chunks are absent.
+            None => {}
             Some(file) if !file.is_intact() => self.invalidate(MODIFIED),
-            _ => {
-                self.memory.warn_throttled(&self.blob, error);
+            Some(_) => {
+                self.shared.memory.warn_throttled(&self.blob, error);
                 self.claims.mark_lost(slot, ChunkState::Absent);
             }
         }
@@ -228,13 +326,13 @@ impl BlobCache {
 
     pub(super) fn close(&self) {
         self.seal();
-        if let Some(file) = &self.file {
+        if let Some(file) = self.file() {
             file.discard_copy();
         }
     }
 
     pub(super) fn seal(&self) {
-        let Some(file) = &self.file else { return };
+        let Some(file) = self.file() else { return };
         if let Err(error) = file.seal() {
             tracing::warn!(blob = %self.blob, %error, "cannot sync cache file; its chunks are verified again on next use");
             // After a failed sync the kernel may drop dirty pages and return the old contents.
@@ -246,7 +344,7 @@ impl BlobCache {
 impl Drop for BlobCache {
     fn drop(&mut self) {
         // The address is the key in the memory fallback, and may be reused.
-        self.memory.invalidate(std::ptr::from_ref(self).addr());
+        self.shared.memory.invalidate(std::ptr::from_ref(self).addr());
     }
 }
 

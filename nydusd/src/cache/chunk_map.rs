@@ -35,9 +35,12 @@
 //! header. Any later write, hole or truncation breaks the seal by itself. Records outside a seal are *unverified*: after a kill or a power
 //! cut their chunks are hashed from the cache file on first use, but not fetched.
 //!
+//! *Eviction* overwrites records with zeros. Compaction moves the others to the front, in place, so it works on a full disk; a crash
+//! during it can repeat or lose records, but leaves no false one. The map's modification time is set to that of the blob's last read.
+//!
 //! The map is not memory-mapped, because truncation would cause SIGBUS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -55,7 +58,7 @@ const HEADER: usize = 128;
 const RECORD: usize = 64;
 /// Four times the 2^24 chunks that a blob can have. A longer map is discarded.
 const MAX_RECORDS: u64 = 4 << 24;
-/// Maps with fewer records are not compacted.
+/// Maps with fewer records are not compacted when they are opened.
 const COMPACT_THRESHOLD: u64 = 1024;
 /// Records read at once.
 const BATCH: usize = 4096;
@@ -76,12 +79,13 @@ pub(super) struct ChunkMap {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) plain: Range<u64>,
-    digest: Option<(Algorithm, Digest)>,
+    pub(super) digest: Option<(Algorithm, Digest)>,
     /// The bytes were compared with the digest when they were written.
     pub(super) verified: bool,
     /// The record is covered by a valid seal, or was written by this process.
     pub(super) is_trusted: bool,
-    at: u64,
+    /// Its offset in the map.
+    pub(super) at: u64,
 }
 
 impl Record {
@@ -254,45 +258,39 @@ impl ChunkMap {
         map.session.store(session, Ordering::Relaxed);
         map.trusted_from.store(trusted_from, Ordering::Relaxed);
         if records > COMPACT_THRESHOLD {
-            let live = map.records()?;
-            if live.len() as u64 * 2 < records {
-                return map.compacted(path, &live);
+            let live: HashSet<u64> = map.records()?.values().map(|record| record.at).collect();
+            if live.len() as u64 * 2 < records
+                && let Err(error) =
+                    map.retain(|record| live.contains(&record.at)).and_then(|()| map.compact(live.len() as u64))
+            {
+                tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
             }
         }
         Ok(map)
     }
 
-    /// Rewrites the map with only the `live` records; keeps the old map on failure.
-    fn compacted(self, path: &Path, live: &BTreeMap<u64, Record>) -> io::Result<Self> {
-        let mut new = path.as_os_str().to_owned();
-        new.push(".new");
-        let short = self.write_compacted(Path::new(&new), path, live);
-        match short {
-            Ok((file, end)) => Ok(Self { file, end: AtomicU64::new(end), ..self }),
-            Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
-                Ok(self)
-            }
-        }
+    pub(super) fn file(&self) -> &File {
+        &self.file
     }
 
-    fn write_compacted(&self, new: &Path, path: &Path, live: &BTreeMap<u64, Record>) -> io::Result<(File, u64)> {
-        let mut bytes = vec![0; HEADER];
-        self.file.read_exact_at(&mut bytes, 0)?;
-        let mut record = [0; RECORD];
-        for entry in live.values() {
-            self.file.read_exact_at(&mut record, entry.at)?;
-            bytes.extend_from_slice(&record);
+    /// Closes the gaps of erased records, if they outnumber the `live` ones. No record may be appended meanwhile.
+    pub(super) fn compact(&self, live: u64) -> io::Result<()> {
+        let end = self.end.load(Ordering::Acquire);
+        if end <= HEADER as u64 + 2 * live * RECORD as u64 {
+            return Ok(());
         }
-        match std::fs::remove_file(new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+        let (mut buffer, mut to) = (vec![0; RECORD * BATCH], HEADER as u64);
+        for from in (HEADER as u64..end).step_by(buffer.len()) {
+            let read = read_full(&self.file, &mut buffer, from)?;
+            let records = buffer[..read].chunks_exact(RECORD).filter(|record| decode(&self.blob, record, 0).is_some());
+            let records: Vec<u8> = records.flatten().copied().collect();
+            self.file.write_all_at(&records, to)?;
+            to += records.len() as u64;
         }
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(new)?;
-        file.write_all_at(&bytes, 0)?;
-        file.sync_data()?;
-        std::fs::rename(new, path)?;
-        Ok((file, bytes.len() as u64))
+        self.file.sync_data()?;
+        self.file.set_len(to)?;
+        self.end.store(to, Ordering::Release);
+        Ok(())
     }
 
     /// Calls `each` with every record in the order of writing.
@@ -339,14 +337,14 @@ impl ChunkMap {
         self.file.write_all_at(&encode(&self.blob, chunk, verified, session), at)
     }
 
-    /// Erases records durably, before their bytes are overwritten.
-    pub(super) fn erase<'k>(&self, records: impl Iterator<Item = &'k Record>) -> io::Result<()> {
-        let mut any = false;
-        for record in records {
-            self.file.write_all_at(&[0; RECORD], record.at)?;
-            any = true;
+    /// Durably erases the records that `keep` rejects, superseded ones included, before their bytes are overwritten or freed.
+    pub(super) fn retain(&self, keep: impl Fn(&Record) -> bool) -> io::Result<()> {
+        let mut erased = Vec::new();
+        self.scan(|record, _| erased.extend((!keep(&record)).then_some(record.at)))?;
+        for run in erased.chunk_by(|one, next| one + RECORD as u64 == *next) {
+            self.file.write_all_at(&vec![0; run.len() * RECORD], run[0])?;
         }
-        if any { self.file.sync_data() } else { Ok(()) }
+        if erased.is_empty() { Ok(()) } else { self.file.sync_data() }
     }
 
     /// Distrusts all records so far.

@@ -117,12 +117,26 @@ impl Claims {
         }
     }
 
-    /// Sets a ready chunk to `now`; leaves chunks in other states alone.
+    /// Sets a cached chunk to `now`; leaves absent and claimed ones alone.
     pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
         let _inflight = self.lock();
-        if slot.state() == ChunkState::Ready {
+        if matches!(slot.state(), ChunkState::Ready | ChunkState::Unverified) {
             slot.set(now);
         }
+    }
+
+    /// Sets an absent chunk to `now`.
+    pub(super) fn mark_found(&self, slot: &Slot, now: ChunkState) {
+        let _inflight = self.lock();
+        if slot.state() == ChunkState::Absent {
+            slot.set(now);
+        }
+    }
+
+    /// Makes a cached, unpinned chunk absent; returns whether it did.
+    pub(super) fn evict(&self, slot: &Slot) -> bool {
+        let _inflight = self.lock();
+        slot.evict()
     }
 }
 
@@ -144,6 +158,10 @@ impl Claim {
 
     pub(crate) fn chunk(&self) -> &nydus_rafs::Chunk {
         self.layout.chunk(self.at)
+    }
+
+    pub(super) fn slot(&self) -> &Slot {
+        self.layout.slot(self.at)
     }
 
     /// Returns whether a reader waits for this chunk. One receiver belongs to [`Claims`].

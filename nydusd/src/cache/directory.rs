@@ -3,17 +3,23 @@
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
+use nydus_registry::space::Limits;
 use nydus_registry::{input, private};
 
 use super::blob::BlobCache;
+use super::eviction::{Checks, Images};
 use super::file::{self, CacheFile};
-use super::layout;
+use super::history::History;
+use super::inventory::Entry;
 use super::memory::MemoryFallback;
+use super::room::Room;
+use super::usage::Usage;
 use super::view::CachedBlob;
+use super::{evictor, layout};
 
 /// Time for a killed process to release its lock on a cache file.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
@@ -42,14 +48,26 @@ pub enum CacheError {
     InUse(BlobId),
 }
 
+/// What the blobs of a directory have in common.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    /// `None`: caching is off, and only the memory fallback holds chunks.
+    pub(super) path: Option<PathBuf>,
+    pub(super) verify: bool,
+    pub(super) memory: MemoryFallback,
+    pub(super) room: Room,
+    pub(super) history: History,
+}
+
 #[derive(Debug)]
 pub(crate) struct CacheDir {
-    /// `None`: caching is off, and only the memory fallback holds chunks.
-    path: Option<PathBuf>,
-    verify: bool,
+    pub(super) shared: Arc<Shared>,
     /// Images whose chunk tables conflict have separate caches for one blob.
     blobs: Mutex<HashMap<BlobId, Vec<Weak<BlobCache>>>>,
-    memory: Arc<MemoryFallback>,
+    /// Set when the evictor starts.
+    images: OnceLock<Box<dyn Images>>,
+    /// Locked during an eviction.
+    checks: Mutex<Checks>,
     /// Zero after the first timeout: daemons that share a directory must not delay each other's mounts.
     pub(crate) lock_wait: Mutex<Duration>,
 }
@@ -63,20 +81,72 @@ impl CacheDir {
             }
             other => other.map_err(|source| CacheError::Directory { dir: path.clone(), source })?,
         }
-        Ok(Self { path: Some(path), ..Self::in_memory(verify) })
+        Ok(Self::new(Some(path), verify))
     }
 
     pub(crate) fn in_memory(verify: bool) -> Self {
-        Self { path: None, verify, blobs: Mutex::default(), memory: Arc::default(), lock_wait: Mutex::new(LOCK_WAIT) }
+        Self::new(None, verify)
+    }
+
+    fn new(path: Option<PathBuf>, verify: bool) -> Self {
+        let (shared, (blobs, images, checks)) =
+            (Arc::new(Shared { path, verify, ..Shared::default() }), Default::default());
+        Self { shared, blobs, images, checks, lock_wait: Mutex::new(LOCK_WAIT) }
     }
 
     pub(crate) fn path(&self) -> Option<&Path> {
-        self.path.as_deref()
+        self.shared.path.as_deref()
     }
 
     /// Returns whether chunks are checked against their digests.
     pub(crate) fn verifies(&self) -> bool {
-        self.verify
+        self.shared.verify
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        self.shared.room.limits()
+    }
+
+    /// From the first call on, chunks are cached only while the evictor runs.
+    pub(crate) fn set_limits(&self, limits: Limits) {
+        if let Some(path) = self.path() {
+            self.shared.room.set_limits(limits, evictor::disk_of(path));
+        }
+    }
+
+    /// Makes the evictor look at the images again.
+    pub(crate) fn review(&self) {
+        self.shared.room.wake();
+    }
+
+    /// Starts the evictor unless it runs.
+    pub(crate) fn enforce_limits(self: &Arc<Self>, images: impl Images + 'static) -> io::Result<()> {
+        match self.path() {
+            Some(path) if self.images.set(Box::new(images)).is_ok() => evictor::spawn(self, path),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the quota allows any file.
+    pub(crate) fn keeps_files(&self) -> bool {
+        self.path().is_some() && self.limits().quota != Some(0)
+    }
+
+    /// Returns the bytes that prefetch of whole images may add.
+    pub(crate) fn spare_room(&self) -> u64 {
+        self.shared.room.spare()
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.shared.history
+    }
+
+    pub(super) fn images(&self) -> Option<&dyn Images> {
+        self.images.get().map(|images| &**images)
+    }
+
+    pub(super) fn checks(&self) -> MutexGuard<'_, Checks> {
+        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn blobs(&self) -> MutexGuard<'_, HashMap<BlobId, Vec<Weak<BlobCache>>>> {
@@ -88,6 +158,7 @@ impl CacheDir {
     pub(crate) fn open_blob(&self, info: &BlobInfo, table: &ChunkTable) -> Result<CachedBlob, CacheError> {
         let invalid = |why| CacheError::Table { blob: info.id.clone(), why };
         let chunks = layout::validate(table).map_err(invalid)?;
+        let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         let mut blobs = self.blobs();
         blobs.retain(|_, caches| {
             caches.retain(|cache| cache.strong_count() > 0);
@@ -96,27 +167,61 @@ impl CacheDir {
         let caches = blobs.entry(info.id.clone()).or_default();
         let view = |cache: Arc<BlobCache>| cache.adopt(&chunks).ok().map(|layout| CachedBlob { cache, layout });
         if let Some(shared) = caches.iter().filter_map(Weak::upgrade).find_map(view) {
+            if let Some(file) = shared.cache.file().is_none().then(|| self.open_file(&info.id, size, false)).flatten() {
+                shared.cache.attach(file);
+            }
             return Ok(shared);
         }
         if !caches.is_empty() {
             tracing::warn!(blob = %info.id,
                 "conflicting chunk tables or unusable cache for this blob; using a separate cache file");
         }
-        let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
-        let create = |file| view(Arc::new(BlobCache::new(info.id.clone(), file, self.memory.clone(), self.verify)));
-        // This fails if the chunk map can be neither read nor updated.
-        if let Some(cached) = self.open_file(&info.id, size, caches.is_empty()).and_then(|file| create(Some(file))) {
-            caches.push(Arc::downgrade(&cached.cache));
-            return Ok(cached);
+        let cache = Arc::new(BlobCache::new(info.id.clone(), size, self.shared.clone()));
+        let cached = view(cache).ok_or_else(|| invalid("it is inconsistent".into()))?;
+        if let Some(file) = self.open_file(&info.id, size, caches.is_empty()) {
+            cached.cache.attach(file);
         }
-        create(None).ok_or_else(|| invalid("it is inconsistent".into()))
+        caches.push(Arc::downgrade(&cached.cache));
+        Ok(cached)
+    }
+
+    /// Opens the existing file of a blob that no image has open. An image that is opened meanwhile shares the result.
+    pub(super) fn borrow(&self, stem: &str) -> io::Result<Arc<BlobCache>> {
+        let blob: BlobId = stem.parse().map_err(io::Error::other)?;
+        let mut blobs = self.blobs();
+        let file = CacheFile::open_existing(self.path().ok_or(io::ErrorKind::NotFound)?, &blob, 0)?;
+        let cache = Arc::new(BlobCache::new(blob.clone(), file.len()?, self.shared.clone()));
+        cache.attach(file);
+        blobs.entry(blob).or_default().push(Arc::downgrade(&cache));
+        Ok(cache)
+    }
+
+    /// Deletes files that no process has open.
+    pub(super) fn remove(&self, entry: &Entry) -> io::Result<()> {
+        // An image that is opened meanwhile must not find the file locked.
+        let _blobs = self.blobs();
+        let files = Usage { blob: entry.stem.clone(), bytes: entry.used, files: entry.files.clone() };
+        files.remove().map_err(io::Error::other)?.then_some(()).ok_or_else(file::locked)
+    }
+
+    /// Returns the open blobs by the names of their data files.
+    pub(super) fn open_files(&self) -> HashMap<String, Arc<BlobCache>> {
+        let open: Vec<Arc<BlobCache>> = self.blobs().values().flatten().filter_map(Weak::upgrade).collect();
+        let named = |cache: Arc<BlobCache>| Some((cache.file()?.path().file_name()?.to_str()?.to_owned(), cache));
+        open.into_iter().filter_map(named).collect()
     }
 
     /// `is_first`: this process holds no lock on the blob, so waiting for one may succeed.
     fn open_file(&self, blob: &BlobId, size: u64, is_first: bool) -> Option<CacheFile> {
         let dir = self.path()?;
+        if !self.keeps_files() {
+            // What was cached before is still served, in case it cannot be evicted.
+            return CacheFile::open_existing(dir, blob, size).ok();
+        }
         let mut lock_wait = self.lock_wait.lock().unwrap_or_else(PoisonError::into_inner);
-        match CacheFile::open(dir, blob, size, if is_first { *lock_wait } else { Duration::ZERO }) {
+        let wait = if is_first { *lock_wait } else { Duration::ZERO };
+        // An operator may have deleted the directory.
+        match private::create_dir(dir).and_then(|()| CacheFile::open(dir, blob, size, wait)) {
             Ok(Some(file)) => {
                 if is_first && !file.is_first() {
                     *lock_wait = Duration::ZERO;
@@ -136,8 +241,8 @@ impl CacheDir {
 
     /// Returns the names of a blob's data file and chunk map.
     pub(crate) fn file_names(blob: &BlobId, cached: Option<&CachedBlob>) -> Vec<String> {
-        let open = cached.and_then(|cached| cached.cache.file()?.path().file_name());
-        let data = open.map_or_else(|| file::data_path(Path::new(""), blob, 0), PathBuf::from);
+        let open = cached.and_then(|cached| cached.cache.file()?.path().file_name().map(PathBuf::from));
+        let data = open.unwrap_or_else(|| file::data_path(Path::new(""), blob, 0));
         [&data, &file::map_path(&data)].map(|name| name.to_string_lossy().into_owned()).into()
     }
 
@@ -150,7 +255,7 @@ impl CacheDir {
 
     /// Writes `<id>.table`: the BLAKE3 of a blob's chunk table, then the table as stored in the blob.
     pub(crate) fn save_table(&self, blob: &BlobId, table: &[u8]) -> io::Result<()> {
-        let Some(dir) = self.path() else { return Ok(()) };
+        let Some(dir) = self.path().filter(|_| self.keeps_files()) else { return Ok(()) };
         // With this prefix, a leftover is removed with the blob's other files.
         let mut file = tempfile::Builder::new().prefix(&format!("{blob}.table.")).tempfile_in(dir)?;
         file.write_all(&Algorithm::Blake3.digest(table).0)?;
@@ -158,10 +263,10 @@ impl CacheDir {
         file.persist(dir.join(format!("{blob}.table"))).map(drop).map_err(|error| error.error)
     }
 
-    /// Syncs and seals all open blobs, so that the next process need not verify them. Blocks.
+    /// Ends the evictor, and syncs and seals all open blobs, so that the next process need not verify them. Blocks.
     pub(crate) fn close(&self) {
-        let open: Vec<Arc<BlobCache>> = self.blobs().values().flatten().filter_map(Weak::upgrade).collect();
-        open.iter().for_each(|cache| cache.close());
+        self.shared.room.close();
+        self.open_files().values().for_each(|cache| cache.close());
     }
 }
 

@@ -14,16 +14,21 @@
 
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError as Contended};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
 use nydus_registry::private;
 
-use super::chunk_map::ChunkMap;
+use super::chunk_map::{ChunkMap, Record};
+use super::inventory::allocated;
+use super::layout::MAX_PLAIN;
+use super::state::millis;
 
 /// Copies of one blob in a directory. Further users read through memory.
 const MAX_COPIES: u32 = 16;
@@ -31,6 +36,8 @@ const MAX_COPIES: u32 = 16;
 pub(super) const MODIFIED: &str = "another program changed it";
 /// Longer ids leave no room for the extension, and are hashed.
 const MAX_NAME: usize = 200;
+/// How far the time of the last read on disk may lag, in milliseconds.
+const LAST_READ_LAG: u64 = 10_000;
 
 /// The locked data file and its chunk map.
 #[derive(Debug)]
@@ -47,6 +54,10 @@ pub(super) struct CacheFile {
     mtime: Mutex<SystemTime>,
     /// Chunks were added since the last seal.
     unsealed: AtomicBool,
+    /// The last read in milliseconds since the epoch: before the file was opened, now, and as last saved.
+    read_before: u64,
+    last_read: AtomicU64,
+    saved_read: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -56,7 +67,7 @@ pub(super) enum Written {
     Modified,
 }
 
-const DATA: &str = ".blob.data";
+pub(super) const DATA: &str = ".blob.data";
 
 /// Returns the part of a blob's file names before the extension.
 pub(super) fn stem(blob: &BlobId) -> String {
@@ -86,6 +97,15 @@ pub(super) fn map_path(data: &Path) -> PathBuf {
     let name = data.file_name().unwrap_or_default().to_string_lossy();
     let (id, copy) = name.rsplit_once(DATA).unwrap_or((&name, ""));
     data.with_file_name(format!("{id}.chunk_map{copy}"))
+}
+
+/// Returns `false` if `path` is known not to name `file` any more.
+pub(super) fn is_named(file: &File, path: &Path) -> bool {
+    match (std::fs::symlink_metadata(path), file.metadata()) {
+        (Ok(named), Ok(own)) => (named.dev(), named.ino()) == (own.dev(), own.ino()),
+        (Err(error), _) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+        (Ok(_), Err(_)) => true,
+    }
 }
 
 /// Opens and locks `path`; `None` if it is locked already.
@@ -118,6 +138,10 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
     }
 }
 
+pub(super) fn locked() -> io::Error {
+    io::Error::new(io::ErrorKind::WouldBlock, "another process has it open")
+}
+
 impl CacheFile {
     /// Opens the first unlocked copy, waiting up to `lock_wait` for copy 0. `None` if all are locked.
     pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, lock_wait: Duration) -> io::Result<Option<Self>> {
@@ -129,29 +153,43 @@ impl CacheFile {
                 std::thread::sleep(Duration::from_millis(5));
                 locked = lock(&path, true)?;
             }
-            let Some(data) = locked else { continue };
-            // Upstream nydusd leaves them world-readable.
-            private::tighten(&path);
-            private::tighten(&map_path(&path));
-            // Before the file grows: a seal is valid only for the size that it recorded.
-            let map = match ChunkMap::open(&map_path(&path), blob, &data) {
-                Ok(map) => Some(map),
-                Err(error) => {
-                    tracing::warn!(blob = %blob, path = %map_path(&path).display(), %error,
-                        "cannot open chunk map; this blob's cache will not survive a restart");
-                    None
-                }
-            };
-            let mut size = data.metadata()?.len();
-            if size < plain_size {
-                data.set_len(plain_size)?;
-                size = plain_size;
+            if let Some(data) = locked {
+                return Self::new(data, path, n == 0, blob, plain_size).map(Some);
             }
-            let unsealed = AtomicBool::new(false);
-            let mtime = Mutex::new(data.metadata()?.modified()?);
-            return Ok(Some(Self { data, map, path, first: n == 0, size, plain_size, mtime, unsealed }));
         }
         Ok(None)
+    }
+
+    /// Opens copy 0 if it exists. Fails with `WouldBlock` if it is locked.
+    pub(super) fn open_existing(dir: &Path, blob: &BlobId, plain_size: u64) -> io::Result<Self> {
+        let path = data_path(dir, blob, 0);
+        let data = lock(&path, false)?.ok_or_else(locked)?;
+        Self::new(data, path, true, blob, plain_size)
+    }
+
+    fn new(data: File, path: PathBuf, first: bool, blob: &BlobId, plain_size: u64) -> io::Result<Self> {
+        // Upstream nydusd leaves them world-readable.
+        private::tighten(&path);
+        private::tighten(&map_path(&path));
+        let read_before = map_path(&path).metadata().and_then(|map| map.modified()).map_or(0, millis);
+        // Before the file grows: a seal is valid only for the size that it recorded.
+        let map = match ChunkMap::open(&map_path(&path), blob, &data) {
+            Ok(map) => Some(map),
+            Err(error) => {
+                tracing::warn!(blob = %blob, path = %map_path(&path).display(), %error,
+                    "cannot open chunk map; this blob's cache will not survive a restart");
+                None
+            }
+        };
+        let mut size = data.metadata()?.len();
+        if size < plain_size {
+            data.set_len(plain_size)?;
+            size = plain_size;
+        }
+        let (unsealed, last_read, saved_read) = (false.into(), read_before.into(), read_before.into());
+        let mtime = Mutex::new(data.metadata()?.modified()?);
+        let plain_size = if plain_size > 0 { plain_size } else { size };
+        Ok(Self { data, map, path, first, size, plain_size, mtime, unsealed, read_before, last_read, saved_read })
     }
 
     pub(super) fn data(&self) -> &File {
@@ -188,6 +226,74 @@ impl CacheFile {
         }
         self.record(chunk, verified);
         Ok(Written::Yes)
+    }
+
+    /// Frees whole blocks, whose records must be erased.
+    pub(super) fn punch(&self, hole: Range<u64>) -> io::Result<()> {
+        let mut mtime = self.mtime();
+        // A foreign change stays visible to the next check.
+        let was_modified = self.is_modified(&mtime)?;
+        let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        let punched = fallocate(&self.data, mode, hole.start.cast_signed(), (hole.end - hole.start).cast_signed());
+        self.unsealed.store(true, Ordering::Release);
+        if !was_modified {
+            *mtime = self.data.metadata()?.modified()?;
+        }
+        Ok(punched?)
+    }
+
+    pub(super) fn allocated(&self) -> io::Result<u64> {
+        Ok(allocated(&self.data.metadata()?))
+    }
+
+    pub(super) fn len(&self) -> io::Result<u64> {
+        Ok(self.data.metadata()?.len())
+    }
+
+    pub(super) fn is_deleted(&self) -> bool {
+        !is_named(&self.data, &self.path)
+    }
+
+    /// Returns whether the bytes of a record are readable and match its digest; `None` if it has none.
+    pub(super) fn holds(&self, record: &Record) -> Option<bool> {
+        let (algorithm, digest) = record.digest?;
+        let mut bytes = vec![0; (record.plain.end - record.plain.start).min(MAX_PLAIN) as usize];
+        Some(self.read(&mut bytes, record.plain.start).is_ok() && algorithm.digest(&bytes) == digest)
+    }
+
+    /// Drops the clean pages of the data file from the page cache.
+    pub(super) fn drop_pages(&self) {
+        if let Err(error) = posix_fadvise(&self.data, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
+            tracing::debug!(path = %self.path.display(), %error, "cannot drop cached pages");
+        }
+    }
+
+    /// `now` is in milliseconds since the epoch.
+    pub(super) fn touch(&self, now: u64) {
+        if self.last_read.load(Ordering::Relaxed) != now {
+            self.last_read.store(now, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the last read before the file was opened, and the last of all.
+    pub(super) fn read_times(&self) -> (u64, u64) {
+        (self.read_before, self.last_read.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn save_last_read(&self) {
+        let last_read = self.last_read.load(Ordering::Relaxed);
+        self.saved_read.store(last_read, Ordering::Relaxed);
+        if let Some(Err(error)) =
+            self.map().map(|map| map.file().set_modified(UNIX_EPOCH + Duration::from_millis(last_read)))
+        {
+            tracing::debug!(path = %self.path.display(), %error, "cannot save the time of the last read");
+        }
+    }
+
+    pub(super) fn save_last_read_if_old(&self) {
+        if self.last_read.load(Ordering::Relaxed).abs_diff(self.saved_read.load(Ordering::Relaxed)) > LAST_READ_LAG {
+            self.save_last_read();
+        }
     }
 
     /// Records that the data file holds a chunk.
@@ -240,22 +346,18 @@ impl CacheFile {
     /// Syncs the files, so that the next process need not verify them.
     pub(super) fn seal(&self) -> io::Result<()> {
         let Some(map) = &self.map else { return Ok(()) };
-        if !self.unsealed.swap(false, Ordering::AcqRel) {
-            return Ok(());
+        let is_unsealed = self.unsealed.swap(false, Ordering::AcqRel);
+        let sealed = if is_unsealed { map.seal(&self.data, self.plain_size, |time| self.stamp(time)) } else { Ok(()) };
+        if is_unsealed || self.last_read.load(Ordering::Relaxed) != self.saved_read.load(Ordering::Relaxed) {
+            self.save_last_read();
         }
-        let sealed = map.seal(&self.data, self.plain_size, |time| self.stamp(time));
         sealed.inspect_err(|_| self.unsealed.store(true, Ordering::Release))
     }
 
     /// Deletes a numbered copy, because upstream's cleanup does not know such names.
     pub(super) fn discard_copy(&self) {
-        if self.first {
-            return;
-        }
         // The lock protects the name only if it still refers to this file.
-        let named = std::fs::symlink_metadata(&self.path).map(|named| (named.dev(), named.ino()));
-        let own = self.data.metadata().map(|own| (own.dev(), own.ino()));
-        if !matches!((named, own), (Ok(named), Ok(own)) if named == own) {
+        if self.first || self.is_deleted() {
             return;
         }
         for path in [map_path(&self.path), self.path.clone()] {

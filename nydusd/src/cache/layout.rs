@@ -11,7 +11,7 @@ use nydus_rafs::{Chunk, ChunkTable};
 use super::state::Slot;
 
 /// Twice the format's limit, for builders that round up.
-const MAX_PLAIN: u64 = 32 << 20;
+pub(super) const MAX_PLAIN: u64 = 32 << 20;
 /// Incompressible chunks grow a little.
 const MAX_STORED: u64 = 64 << 20;
 /// Files begin at multiples of this in the plain address space. The padding reads as zeros.

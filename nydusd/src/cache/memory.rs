@@ -1,8 +1,8 @@
-//! Holds recent chunks that cannot be written to a full, read-only or failing disk.
+//! Holds recent chunks that cannot be written: the cache has no room, or its disk is read-only or failing.
 //!
 //! Reads have 4 to 128 KiB, and without this each would fetch its whole chunk again.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,6 +12,8 @@ use nydus_rafs::BlobId;
 
 /// Bytes, for all blobs of a directory.
 const CAPACITY: usize = 32 << 20;
+/// What an entry takes besides its bytes.
+const OVERHEAD: usize = 128;
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The address of the `BlobCache`, and the chunk's plain offset.
@@ -25,7 +27,8 @@ pub(super) struct MemoryFallback(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    chunks: VecDeque<(Key, Value)>,
+    chunks: HashMap<Key, Value>,
+    order: VecDeque<Key>,
     bytes: usize,
     last_warning: Option<Instant>,
 }
@@ -37,27 +40,30 @@ impl MemoryFallback {
 
     pub(super) fn put(&self, key: Key, value: Value) {
         let mut entries = self.lock();
-        if entries.chunks.iter().any(|(other, _)| *other == key) {
+        if entries.chunks.contains_key(&key) {
             return;
         }
-        entries.bytes += value.0.len();
-        entries.chunks.push_back((key, value));
+        entries.bytes += value.0.len() + OVERHEAD;
+        entries.chunks.insert(key, value);
+        entries.order.push_back(key);
         while entries.bytes > CAPACITY
-            && let Some((_, (old, _))) = entries.chunks.pop_front()
+            && entries.order.len() > 1
+            && let Some((old, _)) = entries.order.pop_front().and_then(|key| entries.chunks.remove(&key))
         {
-            entries.bytes -= old.len();
+            entries.bytes -= old.len() + OVERHEAD;
         }
     }
 
     pub(super) fn get(&self, key: Key) -> Option<Value> {
-        // A linear search: there are a few dozen entries, and only while the disk fails.
-        self.lock().chunks.iter().find(|(other, _)| *other == key).map(|(_, value)| value.clone())
+        self.lock().chunks.get(&key).cloned()
     }
 
     pub(super) fn invalidate(&self, cache: usize) {
         let mut entries = self.lock();
-        entries.chunks.retain(|((other, _), _)| *other != cache);
-        entries.bytes = entries.chunks.iter().map(|(_, (bytes, _))| bytes.len()).sum();
+        entries.order.retain(|(other, _)| *other != cache);
+        entries.chunks.retain(|(other, _), _| *other != cache);
+        entries.chunks.shrink_to_fit();
+        entries.bytes = entries.chunks.values().map(|(bytes, _)| bytes.len() + OVERHEAD).sum();
     }
 
     pub(super) fn warn_throttled(&self, blob: &BlobId, error: &io::Error) {

@@ -12,7 +12,7 @@ use super::layout::{BLOCK, Layout};
 /// Verified plain bytes in memory, by chunk position. A read takes them in preference to the cache file.
 pub(crate) type ChunkBytes = HashMap<usize, Bytes>;
 
-/// Marks the chunks of one read as in use until it is dropped. Take it before looking at their state.
+/// Protects the chunks of one read from eviction until it is dropped. Take it before looking at their state.
 #[derive(Debug)]
 pub(crate) struct Pin<'b> {
     cache: &'b BlobCache,
@@ -25,7 +25,9 @@ pub(crate) struct Pin<'b> {
 impl<'b> Pin<'b> {
     pub(super) fn new(cache: &'b BlobCache, layout: &'b Layout, plain: Range<u64>) -> Self {
         let chunks = layout.covering(&plain);
-        layout.slots()[chunks.clone()].iter().for_each(|slot| slot.pin());
+        let slots = layout.slots()[chunks.clone()].iter();
+        slots.clone().for_each(|slot| slot.pin());
+        cache.touch(slots.map(|slot| &**slot));
         Self { cache, layout, plain, chunks, invalidations: cache.invalidations() }
     }
 

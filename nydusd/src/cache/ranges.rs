@@ -44,6 +44,24 @@ pub(crate) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
     ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).unwrap_or(0..0)
 }
 
+/// Sorts `ranges`, and joins those that touch.
+pub(super) fn merge(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        if touches {
+            last.end = last.end.max(next.end);
+        }
+        touches
+    });
+    ranges
+}
+
+/// Returns whether `range` shares a byte with one of the sorted, disjoint `ranges`.
+pub(super) fn overlaps(ranges: &[Range<u64>], range: &Range<u64>) -> bool {
+    ranges.get(ranges.partition_point(|other| other.end <= range.start)).is_some_and(|other| other.start < range.end)
+}
+
 /// Returns the part `wanted` of `bytes`, which begin at offset `start`, clamped to their end.
 pub(crate) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
     let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());

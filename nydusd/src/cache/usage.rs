@@ -44,7 +44,7 @@ fn blob_of(name: &str) -> Option<&str> {
     digest.or_else(|| Some(name.split_once(".blob.").or_else(|| name.split_once(".chunk_map"))?.0))
 }
 
-fn is_digest(id: &str) -> bool {
+pub(super) fn is_digest(id: &str) -> bool {
     id.len() == 64 && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 

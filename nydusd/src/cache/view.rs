@@ -25,7 +25,7 @@ pub(crate) struct CachedBlob {
 impl CachedBlob {
     /// Returns the data file; `None` if the blob is read through memory.
     pub(crate) fn file(&self) -> Option<&File> {
-        self.cache.file().map(CacheFile::data)
+        self.cache.lend_file().map(CacheFile::data)
     }
 
     pub(crate) fn state(&self, at: usize) -> ChunkState {
@@ -37,9 +37,10 @@ impl CachedBlob {
         matches!(self.state(at), ChunkState::Absent | ChunkState::Unverified)
     }
 
-    /// Returns the chunks that are worth prefetching: none without a cache file, and no unverified ones, which are checked when read.
+    /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which are checked when read.
     pub(crate) fn absent(&self, chunks: Range<usize>) -> impl Iterator<Item = usize> {
-        chunks.filter(|&at| self.cache.file().is_some() && self.state(at) == ChunkState::Absent)
+        let admits = self.cache.admits();
+        chunks.filter(move |&at| admits && self.state(at) == ChunkState::Absent)
     }
 
     pub(crate) fn all(&self) -> Range<usize> {

@@ -1,6 +1,6 @@
 //! Mount, remount and unmount, serialized per mountpoint.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
 use nydus_registry::CredentialSource;
@@ -34,6 +34,7 @@ impl Daemon {
     pub fn mount_with(&self, spec: Spec, extensions: Extensions) -> Result<(), DaemonError> {
         let instance = self.open(spec, extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
+        self.enforce_cache_limits();
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
@@ -55,6 +56,7 @@ impl Daemon {
             instance.set_containers(containers);
             self.0.namespace.save();
         }
+        self.enforce_cache_limits();
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
@@ -77,6 +79,9 @@ impl Daemon {
     pub(super) fn open(&self, spec: Spec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
+        if let Some(limits) = extensions.cache_limits {
+            self.set_cache_limits(limits, Some(&store));
+        }
         Ok(Arc::new(self.open_in(spec, &store)?.with(extensions)))
     }
 
@@ -110,18 +115,16 @@ impl Daemon {
         }
         let open = if verify { Store::open } else { Store::unverified };
         let mut stores = self.stores();
-        // The key is the canonical path. A directory that does not exist yet has no store.
-        if let Some(store) = dir.canonicalize().ok().and_then(|dir| stores.get(&dir)) {
+        if let Some(store) = canonical(dir).and_then(|dir| stores.get(&dir)) {
             if store.verifies() != verify {
                 return Err(DaemonError::Verification { dir: dir.clone(), verified: !verify });
             }
             return Ok(store.clone());
         }
         let store = open(dir, self.0.runtime.clone()).map_err(InstanceError::from)?;
-        // If the directory is not accessible, the store is not shared, and the next mount tries again.
-        if let Ok(dir) = dir.canonicalize() {
-            stores.insert(dir, store.clone());
-        }
+        let key = canonical(dir).unwrap_or_else(|| dir.clone());
+        self.limit_new_store(&key, &store);
+        stores.insert(key, store.clone());
         Ok(store)
     }
 
@@ -138,6 +141,14 @@ impl Daemon {
         busy.insert(key.clone());
         Ok(MountpointGuard { daemon: self, key })
     }
+}
+
+/// Resolves the part of `dir` that exists: the directory may have been deleted, or the disk may be too full to create it.
+fn canonical(dir: &Path) -> Option<PathBuf> {
+    let dir = std::path::absolute(dir).ok()?;
+    dir.ancestors().find_map(|parent| {
+        Some(parent.canonicalize().ok()?.join(dir.strip_prefix(parent).ok()?).components().collect())
+    })
 }
 
 /// Unlocks a mountpoint when dropped.

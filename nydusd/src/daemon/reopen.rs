@@ -146,6 +146,7 @@ impl Daemon {
         if !self.0.namespace.reopened(old.mount(), old.instance.as_ref(), instance.clone()) {
             return Ok(false);
         }
+        self.enforce_cache_limits();
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
         instance.start_prefetch(&self.0.runtime);
         old.instance.replace(instance).inspect(|replaced| replaced.stop());

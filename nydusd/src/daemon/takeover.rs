@@ -60,6 +60,7 @@ impl Daemon {
         *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
         lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
         *lock(&self.0.responses) = std::mem::take(&mut saved.responses);
+        *lock(&self.0.cache_limits) = std::mem::take(&mut saved.cache_limits);
         let reopened = self.reopen(&saved.images);
         let mounts: HashMap<_, _> =
             reopened.iter().filter_map(|image| Some((image.mount(), image.instance.clone()?))).collect();
@@ -71,6 +72,7 @@ impl Daemon {
         // The saved mode overrides the command line, which need not match the mounts.
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
+        self.enforce_cache_limits();
         let device = inherited.device.try_clone().map_err(failed)?;
         let (namespace, runtime) = (self.0.namespace.clone(), self.0.runtime.clone());
         let session = Session::resume(device, options.clone(), namespace, runtime, Some(requests.clone()), unanswered);
@@ -200,7 +202,7 @@ impl Daemon {
             let certificates = lock(&daemon.certificates).contents.clone();
             let responses = lock(&daemon.responses).clone();
             let written = Saved::of(table, mode, pending, values, certificates, responses)
-                .and_then(|saved| serde_json::to_vec(&saved))
+                .and_then(|saved| serde_json::to_vec(&saved.with_cache_limits(lock(&daemon.cache_limits).clone())))
                 .map_err(io::Error::from)
                 .and_then(|document| requests.write_document(&document));
             if let Err(error) = written {

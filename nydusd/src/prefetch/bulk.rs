@@ -1,7 +1,9 @@
 //! Bulk prefetch: fetches a list of ranges in order, at the lowest priority.
 //!
-//! It backs off after a failure, and gives up after several in a row.
+//! It backs off after a failure, and gives up after several in a row. It ends where it would evict data in use or its own, and below the
+//! cache's `keep_free`.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -9,9 +11,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::image::BlobRange;
-use crate::cache::ranges;
+use crate::cache::{BLOCK, ranges};
 use crate::config::Prefetch;
-use crate::fetch::{ChunkRequest, FetchPriority, Fetcher, ReadError};
+use crate::fetch::{ChunkRequest, FetchContext, FetchPriority, Fetcher, ReadError};
 
 /// Smaller settings of `merging_size` are raised to this, as upstream does.
 const MIN_MERGING: u64 = 128 << 10;
@@ -24,17 +26,27 @@ const MAX_FAILURES: u32 = 5;
 
 /// Fetches `ranges` in order, until done or until `stop` is cancelled.
 pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: CancellationToken) {
-    let Some(counters) = ranges.first().map(|range| range.blob.context.counters.clone()) else { return };
+    let Some(FetchContext { counters, dir, .. }) = ranges.first().map(|range| range.blob.context.clone()) else {
+        return;
+    };
+    let (dir, room, full) = (&dir, &AtomicU64::new(dir.spare_room()), &CancellationToken::new());
     let max = config.batch_size.clamp(MIN_MERGING, MAX_MERGING);
     let (limiter, failures) =
         (&tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit)), &Failures::default());
     counters.prefetch_began.mark_once();
     let requests = stream::iter(ranges).then(|range| split(range, max)).flat_map(stream::iter);
+    let requests = requests.take_until(full.cancelled());
     let work =
         requests.for_each_concurrent(config.threads.max(1), |ChunkRequest { blob, chunks, stored }| async move {
             let Some(cached) = blob.try_cached() else { return };
             if failures.are_too_many().await || !chunks.clone().any(|at| cached.is_missing(at)) {
                 return;
+            }
+            let missing = chunks.clone().filter(|&at| cached.is_missing(at));
+            let size = missing.map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK)).sum();
+            let take = |left: u64| left.min(dir.spare_room()).checked_sub(size);
+            if room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+                return full.cancel();
             }
             let due = limiter.lock().await.reserve(Instant::now(), stored);
             tokio::time::sleep_until(due).await;
@@ -43,6 +55,9 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
     tokio::select! {
         () = work => {}
         () = stop.cancelled() => {}
+    }
+    if full.is_cancelled() {
+        tracing::info!("prefetch stopped at the cache's quota or keep_free; the rest is fetched on demand");
     }
     counters.prefetch_ended.mark();
 }

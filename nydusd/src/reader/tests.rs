@@ -2,6 +2,7 @@
 
 mod basics;
 mod disks;
+mod eviction;
 mod fake;
 mod kills;
 mod layers;

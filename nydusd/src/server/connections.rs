@@ -25,7 +25,7 @@ const MAX_CONNECTIONS: usize = 256;
 /// Also the idle timeout between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Disconnects clients that do not read their responses. No call takes nearly as long.
+/// Disconnects clients that do not read their responses. It is extended while a call runs: verifying a cache may take hours.
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The delay after `accept` fails, usually for lack of descriptors.
@@ -66,14 +66,19 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
 }
 
 async fn serve_connection(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
-    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let daemon = daemon.clone();
-        async move { Ok::<_, Infallible>(handle(State(daemon), request.map(Body::new)).await) }
+    let running = Arc::new(());
+    let service = service_fn(|request: Request<hyper::body::Incoming>| {
+        let (daemon, call) = (daemon.clone(), running.clone());
+        async move {
+            let response = handle(State(daemon), request.map(Body::new)).await;
+            drop(call);
+            Ok::<_, Infallible>(response)
+        }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::time::timeout(MAX_LIFETIME, async {
+    let mut ended = std::pin::pin!(async {
         tokio::select! {
             ended = connection.as_mut() => ended,
             () = stop.cancelled() => {
@@ -82,9 +87,12 @@ async fn serve_connection(stream: UnixStream, daemon: Daemon, stop: Cancellation
             }
         }
     });
-    match ended.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "API connection lost"),
-        Err(_) => tracing::debug!("API connection closed: lifetime exceeded"),
+    loop {
+        match tokio::time::timeout(MAX_LIFETIME, ended.as_mut()).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => return tracing::debug!(%error, "API connection lost"),
+            Err(_) if Arc::strong_count(&running) > 1 => {}
+            Err(_) => return tracing::debug!("API connection closed: lifetime exceeded"),
+        }
     }
 }

@@ -18,6 +18,7 @@ const FULL: (u64, Share) = (1 << 30, Share(100));
 
 /// The limits of one cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Limits {
     /// Allocated bytes.
     pub quota: Option<u64>,
@@ -63,7 +64,7 @@ impl Limits {
             let by_disk = if share == Share(0) { u64::MAX } else { by_disk.max(disk.working_minimum()) };
             by_disk.min(self.quota.unwrap_or(u64::MAX))
         };
-        Budget { soft: limit(self.keep_free), hard: limit(self.min_free) }
+        Budget { soft: limit(self.keep_free.max(self.min_free)), hard: limit(self.min_free) }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::sync::{Arc, PoisonError};
 
+use nydus_registry::space::Limits;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -40,6 +41,9 @@ pub(crate) struct Saved {
     /// The snapshotter's responses, by mountpoint.
     #[serde(default, rename = "answers")]
     pub(crate) responses: BTreeMap<String, Responses>,
+    /// By cache directory.
+    #[serde(default)]
+    pub(crate) cache_limits: BTreeMap<String, Limits>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,7 +119,12 @@ impl Saved {
             values,
             certificates,
             responses,
+            cache_limits: BTreeMap::new(),
         })
+    }
+
+    pub(crate) fn with_cache_limits(self, cache_limits: BTreeMap<String, Limits>) -> Self {
+        Self { cache_limits, ..self }
     }
 
     /// Installs this tree in `namespace`, with the images that were reopened.

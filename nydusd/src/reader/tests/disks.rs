@@ -8,11 +8,11 @@ use super::fake::Fake;
 use super::*;
 
 /// A small tmpfs, unmounted when dropped.
-struct Tmpfs(tempfile::TempDir);
+pub(super) struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
     /// Skips the test if mounting is not allowed.
-    fn new(options: &str) -> Option<Self> {
+    pub(super) fn new(options: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "shoal-test"]).arg(dir.path()).status();
         if mounted.is_ok_and(|status| status.success()) {
@@ -22,7 +22,7 @@ impl Tmpfs {
         None
     }
 
-    fn path(&self) -> PathBuf {
+    pub(super) fn path(&self) -> PathBuf {
         self.0.path().to_owned()
     }
 

@@ -1,5 +1,6 @@
-//! Random reads and faults, compared with the expected bytes.
+//! Random reads, faults and evictions, compared with the expected bytes.
 
+use super::eviction::{Mounts, allocated, quota};
 use super::fake::{Fake, Fault};
 use super::*;
 
@@ -66,5 +67,56 @@ fn random_faults_with_readahead() {
     for seed in 100..112 {
         let dir = tempfile::tempdir().unwrap();
         campaign(seed, Options { readahead: 4, amplify: 64 << 10, ..exact() }, dir.path());
+    }
+}
+
+/// Readers of two images run beside the evictor, prunes, checks, deleted files and changes of the quota, over several processes.
+#[test]
+fn random_evictions_give_no_wrong_byte() {
+    for seed in 200..206 {
+        let (dir, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(seed));
+        let sizes: Vec<usize> = (0..40).map(|_| 1 + rng.below(30_000) as usize).collect();
+        let mut sample = Sample::new(seed, &sizes);
+        // Without digests a hole is not recognized when it is read.
+        sample.chunks.iter_mut().filter(|_| seed % 2 == 0).for_each(|chunk| chunk.digest = None);
+        let mut evicted = 0;
+        for _ in 0..3 {
+            let fixture = Fixture::new(dir.path(), Options { readahead: 2, ..exact() }, Fake::default());
+            let mounts = Mounts::default().with(&sample, true);
+            fixture.limit(quota(sample.len() / 2), &mounts);
+            let later = ChunkTable::new(sample.chunks[10..].to_vec());
+            let blobs = [fixture.open(&sample), fixture.try_open(&sample, later).unwrap()];
+            let begin = [0, sample.chunks[10].plain.start];
+            std::thread::scope(|scope| {
+                let reader = |thread: u64| {
+                    let (mut rng, blobs, sample) = (Rng::new(seed * 31 + thread + evicted), &blobs, &sample);
+                    scope.spawn(move || {
+                        for _ in 0..60 {
+                            let which = rng.below(2) as usize;
+                            let start = begin[which] + rng.below(sample.len() - begin[which]);
+                            sample.check(&blobs[which], start..(start + rng.below(60_000)).min(sample.len()));
+                        }
+                    })
+                };
+                let readers: Vec<_> = (0..4).map(reader).collect();
+                while !readers.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+                    match rng.below(12) {
+                        0 => drop(std::fs::remove_file(dir.path().join(&blobs[0].file_names()[0]))),
+                        1 => fixture.limit(quota(rng.below(sample.len())), &mounts),
+                        2 => blobs[0].view().seal(),
+                        3 => {
+                            let results = fixture.dir().verify(|_| true).unwrap();
+                            assert!(results.into_values().all(|(_, found)| found.is_ok_and(|it| it.corrupt == 0)));
+                        }
+                        _ => drop(fixture.dir().prune(|_, _| true, rng.below(sample.len() / 2)).unwrap()),
+                    }
+                }
+            });
+            fixture.limit(quota(sample.len() / 2), &mounts);
+            eventually("the quota holds", || allocated(dir.path()) <= sample.len() / 2);
+            evicted += fixture.dir().history().evicted.get();
+            if rng.below(2) == 0 { fixture.end(blobs.into()) } else { fixture.kill(blobs.into()) }
+        }
+        assert!(evicted > 0);
     }
 }

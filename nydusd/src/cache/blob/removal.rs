@@ -1,0 +1,147 @@
+//! Takes chunks out of a cache file while it is read and written.
+//!
+//! The order is: the chunk becomes absent, unless it is pinned; its records are erased and synced; its hole is punched. A crash at any
+//! point leaves no record of a hole. Writers wait meanwhile, so the bytes between the remaining chunks are known to be unused.
+
+use std::collections::HashSet;
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::BlobCache;
+use crate::cache::chunk_map::Record;
+use crate::cache::file::CacheFile;
+use crate::cache::layout::{BLOCK, Layout};
+use crate::cache::ranges;
+use crate::cache::state::ChunkState;
+
+/// The result of [`BlobCache::verify`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Verified {
+    pub(crate) chunks: u64,
+    pub(crate) bytes: u64,
+    pub(crate) corrupt: u64,
+}
+
+impl BlobCache {
+    /// Evicts the unpinned ones of `chunks`, and `unlisted` bytes of chunks that no layout has. Returns the freed bytes.
+    pub(in crate::cache) fn evict(&self, chunks: &[(Arc<Layout>, usize)], unlisted: u64) -> io::Result<u64> {
+        // A foreign change must not be taken for this one.
+        self.is_intact();
+        let (freed, is_idle) = self.exclusively(|layouts| {
+            let Some(file) = self.file() else { return Ok((0, false)) };
+            let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
+            let evicted = evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect();
+            self.punch(&file, layouts, evicted, unlisted).map(|freed| (freed, layouts.is_empty()))
+        })?;
+        if is_idle {
+            self.seal();
+        }
+        Ok(freed)
+    }
+
+    /// Frees `absent` and `unlisted` further bytes.
+    fn punch(
+        &self,
+        file: &CacheFile,
+        layouts: &[Arc<Layout>],
+        absent: Vec<Range<u64>>,
+        unlisted: u64,
+    ) -> io::Result<u64> {
+        let (before, mut gone) = (file.allocated()?, ranges::merge(absent));
+        let slots = layouts.iter().flat_map(|layout| layout.chunks().iter().zip(layout.slots()));
+        let listed = slots.filter(|(_, slot)| slot.state() != ChunkState::Absent).map(|(chunk, _)| chunk.plain.clone());
+        let mut kept = ranges::merge(listed.collect());
+        if let Some(map) = file.map() {
+            let mut records: Vec<Record> = map.records()?.into_values().collect();
+            records.retain(|record| !ranges::overlaps(&gone, &record.plain));
+            records.sort_unstable_by_key(|record| std::cmp::Reverse(record.at));
+            let mut left = unlisted;
+            records.retain(|record| {
+                let stays = left == 0 || ranges::overlaps(&kept, &record.plain);
+                if !stays {
+                    left = left.saturating_sub((record.plain.end - record.plain.start).next_multiple_of(BLOCK));
+                    gone.push(record.plain.clone());
+                }
+                stays
+            });
+            let live: HashSet<u64> = records.iter().map(|record| record.at).collect();
+            map.retain(|record| live.contains(&record.at))?;
+            map.compact(live.len() as u64)?;
+            kept = ranges::merge(kept.into_iter().chain(records.into_iter().map(|record| record.plain)).collect());
+        }
+        let gone = ranges::merge(gone);
+        self.shared.history.note_eviction(&self.blob, &gone);
+        let starts = [0].into_iter().chain(kept.iter().map(|plain| plain.end.next_multiple_of(BLOCK)));
+        let ends = kept.iter().map(|plain| plain.start / BLOCK * BLOCK).chain([file.len()?.next_multiple_of(BLOCK)]);
+        // Bytes without a record, as a crash leaves them, go with the unlisted ones.
+        for hole in starts.zip(ends).map(|(start, end)| start..end).filter(|hole| !hole.is_empty()) {
+            if unlisted > 0 || ranges::overlaps(&gone, &hole) {
+                file.punch(hole)?;
+            }
+        }
+        file.save_last_read();
+        Ok(before.saturating_sub(file.allocated()?))
+    }
+
+    /// Compares all recorded chunks with their digests, and removes those that differ.
+    pub(in crate::cache) fn verify(&self) -> io::Result<Verified> {
+        self.is_intact();
+        let mut verified = Verified::default();
+        let Some(file) = self.file() else { return Ok(verified) };
+        let map = file.map().ok_or_else(|| io::Error::other("its chunk map cannot be opened"))?;
+        let mut suspects = self.exclusively(|_| map.records())?;
+        // The disk is to be checked, not the page cache.
+        file.drop_pages();
+        suspects.retain(|_, record| {
+            let is_intact = file.holds(record);
+            verified.chunks += u64::from(is_intact.is_some());
+            verified.bytes += is_intact.map_or(0, |_| record.plain.end - record.plain.start);
+            is_intact == Some(false)
+        });
+        file.drop_pages();
+        if suspects.is_empty() {
+            return Ok(verified);
+        }
+        self.exclusively(|layouts| {
+            // Some may just have been evicted.
+            let is_corrupt =
+                |record: &Record| suspects.contains_key(&record.plain.start) && file.holds(record) == Some(false);
+            let corrupt: Vec<_> = map.records()?.into_values().filter(is_corrupt).map(|record| record.plain).collect();
+            verified.corrupt = corrupt.len() as u64;
+            let lose =
+                |chunk: &nydus_rafs::Chunk| ranges::overlaps(&corrupt, &chunk.plain).then_some(ChunkState::Absent);
+            self.reset(layouts, lose, || ());
+            self.punch(&file, layouts, corrupt, 0)
+        })?;
+        self.seal();
+        Ok(verified)
+    }
+
+    /// Deletes the blob's `files`; reads go on.
+    pub(in crate::cache) fn delete(&self, files: &[PathBuf]) -> io::Result<()> {
+        let data = self.file().map(|file| file.path().to_owned());
+        // The data file goes last: its lock protects the others.
+        let (data, others): (Vec<_>, Vec<_>) = files.iter().partition(|path| Some(*path) == data.as_ref());
+        for path in others.into_iter().chain(data) {
+            match std::fs::remove_file(path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        self.release_if_deleted();
+        Ok(())
+    }
+
+    /// Closes a data file that was deleted, which frees its space; returns whether it was. The next write creates a new one.
+    pub(in crate::cache) fn release_if_deleted(&self) -> bool {
+        let Some(file) = self.file() else { return false };
+        if !file.is_deleted() {
+            file.save_last_read_if_old();
+            return false;
+        }
+        self.exclusively(|layouts| self.reset(layouts, |_| Some(ChunkState::Absent), || self.set_file(None)));
+        true
+    }
+}

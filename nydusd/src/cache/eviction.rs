@@ -1,0 +1,294 @@
+//! Chooses what to evict, and evicts it.
+//!
+//! The order is: data of images without containers, then the least recently read. Among the oldest, up to twice as much as is needed,
+//! what the mirror holds goes first. Data in use goes only if its source has just been seen to serve the blob.
+//!
+//! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched last: the first ones
+//! are those of a start.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fmt::Debug;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nydus_rafs::BlobId;
+use serde::{Deserialize, Serialize};
+
+use super::blob::BlobCache;
+use super::directory::CacheDir;
+use super::file;
+use super::inventory::{Entry, Inventory};
+use super::layout::{BLOCK, Layout};
+use super::peers::Peer;
+use super::state::ChunkState;
+
+/// How long the result of a check of a source counts.
+const CHECK_TTL: Duration = Duration::from_secs(5);
+/// Pinned chunks and locked files free less than expected; further passes make up for it.
+const MAX_PASSES: usize = 8;
+/// Entries of a summary for other daemons.
+const SUMMARY_LEN: u64 = 64;
+
+/// What the cache needs to know about the mounted images.
+pub(crate) trait Images: Debug + Send + Sync {
+    /// Returns their blobs, and for each whether an image in use has it.
+    fn blobs(&self) -> HashMap<BlobId, bool>;
+
+    /// Asks the sources of `blobs`. Blocks for a few seconds at most, and omits those that have not answered by then.
+    fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability>;
+}
+
+/// Whether a blob can be fetched again.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Availability {
+    /// Why an image in use could not fetch it.
+    pub(crate) failure: Option<String>,
+    /// The stored bytes that the node's mirror holds, sorted.
+    pub(crate) mirrored: Vec<Range<u64>>,
+}
+
+/// Recent results of [`Images::check`].
+pub(super) type Checks = HashMap<BlobId, (Instant, Availability)>;
+
+/// Lower ranks are evicted first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Rank {
+    pub(super) in_use: bool,
+    /// Milliseconds since the epoch.
+    pub(super) last_read: u64,
+}
+
+/// A cache file that this daemon may evict from.
+#[derive(Debug)]
+pub(super) struct Holding {
+    pub(super) name: String,
+    pub(super) entry: Entry,
+    /// `None` if no mounted image has the blob.
+    blob: Option<BlobId>,
+    pub(super) in_use: bool,
+    pub(super) open: Option<Arc<BlobCache>>,
+}
+
+/// A chunk, or all bytes of a file that no loaded image lists.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub(super) rank: Rank,
+    pub(super) bytes: u64,
+    holding: usize,
+    chunk: Option<(Arc<Layout>, usize)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    pub(super) freed: u64,
+    /// The part of it that was in use.
+    pub(super) in_use: u64,
+    /// Blobs that were due but stayed, with the reason.
+    pub(super) kept: BTreeMap<String, String>,
+}
+
+/// The files of a directory that no other daemon claims.
+#[derive(Debug)]
+pub(super) struct Holdings(pub(super) Vec<Holding>);
+
+impl Holdings {
+    pub(super) fn new(dir: &CacheDir, inventory: Inventory, peers: &[Peer]) -> Self {
+        let mounted = dir.images().map(|images| images.blobs()).unwrap_or_default();
+        dir.shared.history.retain(|blob| mounted.contains_key(blob));
+        let mounted: HashMap<String, _> = mounted.into_iter().map(|blob| (file::stem(&blob.0), blob)).collect();
+        let mut open = dir.open_files();
+        let holding = |(name, entry): (String, Entry)| {
+            let (open, mounted) = (open.remove(&name), mounted.get(&entry.stem));
+            let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
+            // No image has a numbered copy that is not open.
+            let is_stray = open.is_none() && !name.ends_with(file::DATA);
+            let (blob, in_use) = (mounted.map(|(id, _)| id.clone()), mounted.is_some_and(|(_, in_use)| *in_use));
+            (!is_foreign).then_some(Holding { name, entry, blob, in_use: in_use && !is_stray, open })
+        };
+        Self(inventory.entries.into_iter().filter_map(holding).collect())
+    }
+
+    /// Returns the names of the files that other daemons must leave alone.
+    pub(super) fn claimed(&self) -> BTreeSet<String> {
+        self.0.iter().filter(|holding| holding.is_claimed()).map(|holding| holding.name.clone()).collect()
+    }
+
+    /// Returns the candidates of some files, by rank.
+    pub(super) fn candidates(&self, filter: impl Fn(&Holding) -> bool) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for (index, holding) in self.0.iter().enumerate().filter(|(_, holding)| filter(holding)) {
+            holding.list(index, &mut candidates);
+        }
+        candidates.sort_by_key(|candidate| candidate.rank);
+        candidates
+    }
+
+    /// Returns the evictable bytes of the claimed files, in a few steps of rank.
+    pub(super) fn summary(&self, checks: &Checks) -> Vec<(Rank, u64)> {
+        let candidates = self.candidates(|holding| holding.is_claimed() && holding.failure(checks).is_none());
+        let step = candidates.iter().map(|candidate| candidate.bytes).sum::<u64>() / SUMMARY_LEN;
+        let mut summary: Vec<(Rank, u64)> = Vec::new();
+        for Candidate { rank, bytes, .. } in candidates {
+            match summary.last_mut() {
+                Some((first, sum)) if first.in_use == rank.in_use && *sum < step => *sum += bytes,
+                _ => summary.push((rank, bytes)),
+            }
+        }
+        summary
+    }
+
+    /// Frees `bytes` from `candidates`. With `force`, data whose source fails goes too, after all other.
+    pub(super) fn evict(
+        &self,
+        dir: &CacheDir,
+        checks: &mut Checks,
+        mut candidates: Vec<Candidate>,
+        bytes: u64,
+        force: bool,
+    ) -> Outcome {
+        let mut outcome = Outcome::default();
+        checks.retain(|_, (at, _)| at.elapsed() < CHECK_TTL);
+        for _ in 0..MAX_PASSES {
+            let left = bytes.saturating_sub(outcome.freed);
+            let window = |candidates: &[Candidate]| prefix(candidates, left.saturating_mul(2));
+            self.check(dir, checks, &candidates[..window(&candidates)]);
+            let fails = |candidate: &Candidate, checks: &Checks| self.0[candidate.holding].failure(checks).is_some();
+            if candidates[..window(&candidates)].iter().any(|candidate| fails(candidate, checks)) {
+                // At once, because each failure may take seconds.
+                self.check(dir, checks, &candidates);
+                let failures =
+                    self.0.iter().filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
+                outcome.kept.extend(failures.filter(|_| !force));
+                candidates.retain(|candidate| force || !fails(candidate, checks));
+                candidates.sort_by_cached_key(|candidate| fails(candidate, checks));
+            }
+            let oldest = window(&candidates);
+            candidates[..oldest]
+                .sort_by_cached_key(|it| (it.rank.in_use, fails(it, checks), !self.is_mirrored(it, checks)));
+            let chosen: Vec<Candidate> = candidates.drain(..prefix(&candidates, left)).collect();
+            if chosen.is_empty() {
+                break;
+            }
+            self.execute(dir, chosen, left, &mut outcome);
+        }
+        dir.shared.history.evicted.add(outcome.freed);
+        outcome
+    }
+
+    /// Asks the sources of the blobs of `candidates`, unless that was done recently.
+    fn check(&self, dir: &CacheDir, checks: &mut Checks, candidates: &[Candidate]) {
+        let holdings: HashSet<usize> = candidates.iter().map(|candidate| candidate.holding).collect();
+        let blobs = holdings.into_iter().filter_map(|holding| self.0[holding].blob.clone());
+        let blobs: Vec<BlobId> = blobs.filter(|blob| !checks.contains_key(blob)).collect();
+        let Some(images) = dir.images().filter(|_| !blobs.is_empty()) else { return };
+        let mut answers = images.check(blobs.clone());
+        for blob in blobs {
+            let silent = || Availability { failure: Some("its source does not answer".into()), mirrored: Vec::new() };
+            let availability = answers.remove(&blob).unwrap_or_else(silent);
+            checks.insert(blob, (Instant::now(), availability));
+        }
+    }
+
+    fn is_mirrored(&self, candidate: &Candidate, checks: &Checks) -> bool {
+        let Some(Availability { mirrored, .. }) = self.0[candidate.holding].availability(checks) else { return false };
+        let Some((layout, at)) = &candidate.chunk else { return !mirrored.is_empty() };
+        let stored = &layout.chunk(*at).stored;
+        mirrored
+            .get(mirrored.partition_point(|held| held.end < stored.end))
+            .is_some_and(|held| held.start <= stored.start)
+    }
+
+    fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
+        let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
+        for Candidate { holding, chunk, bytes, .. } in chosen {
+            let (chunks, unlisted) = files.entry(holding).or_default();
+            match chunk {
+                Some(chunk) => chunks.push(chunk),
+                None => *unlisted = if left < bytes { left } else { u64::MAX },
+            }
+            left = left.saturating_sub(bytes);
+        }
+        for (index, (chunks, unlisted)) in files {
+            let holding = &self.0[index];
+            match holding.evict(dir, &chunks, unlisted) {
+                Ok(freed) => {
+                    outcome.freed += freed;
+                    outcome.in_use += if holding.in_use { freed } else { 0 };
+                }
+                Err(error) => drop(outcome.kept.insert(holding.entry.stem.clone(), error.to_string())),
+            }
+        }
+    }
+}
+
+impl Holding {
+    fn is_claimed(&self) -> bool {
+        self.open.is_some() || self.in_use
+    }
+
+    fn availability<'c>(&self, checks: &'c Checks) -> Option<&'c Availability> {
+        checks.get(self.blob.as_ref()?).map(|(_, availability)| availability)
+    }
+
+    /// Returns why its data must stay.
+    fn failure<'c>(&self, checks: &'c Checks) -> Option<&'c String> {
+        self.availability(checks).filter(|_| self.in_use)?.failure.as_ref()
+    }
+
+    fn list(&self, holding: usize, candidates: &mut Vec<Candidate>) {
+        let mut push = |last_read, bytes, chunk| {
+            candidates.push(Candidate { rank: Rank { in_use: self.in_use, last_read }, bytes, holding, chunk });
+        };
+        let Some(cache) = &self.open else { return push(self.entry.last_read, self.entry.used, None) };
+        let (layouts, (opened, latest)) = (cache.layouts(), cache.read_times());
+        let (mut seen, mut listed) = (HashSet::new(), 0);
+        for layout in &layouts {
+            for (at, (chunk, slot)) in layout.chunks().iter().zip(layout.slots()).enumerate() {
+                if slot.state() != ChunkState::Absent && (layouts.len() == 1 || seen.insert(chunk.plain.start)) {
+                    let bytes = chunk.plain.end.next_multiple_of(BLOCK) - chunk.plain.start.next_multiple_of(BLOCK);
+                    listed += bytes;
+                    if slot.is_evictable() {
+                        push(slot.last_read().unwrap_or(opened), bytes, Some((layout.clone(), at)));
+                    }
+                }
+            }
+        }
+        // The file system's index of the extents is allocated too.
+        let unlisted = self.entry.data.saturating_sub(listed);
+        if unlisted > listed / 64 + listed.min(4 * BLOCK) {
+            push(if layouts.is_empty() { latest } else { opened }, unlisted, None);
+        }
+    }
+
+    /// Returns the freed bytes.
+    fn evict(&self, dir: &CacheDir, chunks: &[(Arc<Layout>, usize)], unlisted: u64) -> io::Result<u64> {
+        let is_divisible = !self.entry.has_foreign_map && self.entry.data > 0 && self.name.ends_with(file::DATA);
+        let cache = match &self.open {
+            Some(cache) => cache.clone(),
+            None if is_divisible => dir.borrow(&self.entry.stem)?,
+            None => return dir.remove(&self.entry).map(|()| self.entry.used),
+        };
+        let evicted = (!self.entry.has_foreign_map).then(|| cache.evict(chunks, unlisted)).transpose();
+        // A file system may lack hole punching, or need space to erase a record.
+        let evicted = evicted.inspect_err(
+            |error| tracing::warn!(file = self.name, %error, "cannot evict chunks; deleting the whole cache file"),
+        );
+        let Ok(Some(freed)) = evicted else { return cache.delete(&self.entry.files).map(|()| self.entry.used) };
+        drop(cache);
+        let is_empty = self.open.is_none() && unlisted == u64::MAX;
+        Ok(if is_empty && dir.remove(&self.entry).is_ok() { self.entry.used } else { freed })
+    }
+}
+
+/// Returns how many of the first candidates it takes to reach `bytes`.
+fn prefix(candidates: &[Candidate], bytes: u64) -> usize {
+    let mut sum = 0;
+    let is_short = |candidate: &&Candidate| {
+        let before = sum;
+        sum += candidate.bytes;
+        before < bytes
+    };
+    candidates.iter().take_while(is_short).count()
+}

@@ -1,0 +1,286 @@
+//! The thread that keeps a cache directory within its limits.
+//!
+//! Once a second it looks at the free space and for deleted files. It runs a *round* when a writer needs credit, the pressure rises, the
+//! use of an image changes or another daemon asks: it measures the directory, grants credit, evicts the excess and measures again.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use nydus_registry::space::{Disk, Size};
+
+use super::directory::{CacheDir, Shared};
+use super::eviction::{Candidate, Holdings, Outcome, Rank};
+use super::inventory::Inventory;
+use super::peers::{self, Member, Peer, Status};
+use super::room::{Measurement, Plan, Request};
+use super::state::millis;
+
+const TICK: Duration = Duration::from_secs(1);
+/// The tick for ten seconds after another daemon has asked, and the pause after a round that fell short.
+const QUICK_TICK: Duration = Duration::from_millis(100);
+/// The pause between rounds without progress doubles up to this. With a quota, it is also the longest time between two measurements.
+const MAX_BACKOFF: Duration = Duration::from_secs(32);
+/// `keep_free` spares data of this age: a pulled image is prefetched before its first container exists.
+const GRACE: Duration = Duration::from_secs(3);
+/// How long other daemons have to evict their part.
+const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Pressure {
+    #[default]
+    None,
+    Soft,
+    Hard,
+    Full,
+}
+
+#[derive(Debug, Default)]
+struct Evictor {
+    path: PathBuf,
+    member: Option<Member>,
+    has_peers: bool,
+    /// What the last round left.
+    pressure: Pressure,
+    backoff: Duration,
+    due: Option<Instant>,
+    woken: Option<Instant>,
+    /// Since when other daemons are asked without enough effect.
+    waiting_since: Option<Instant>,
+    /// The warnings that are not repeated until the pressure has ended.
+    warned: Vec<&'static str>,
+}
+
+/// The state of the directory, and what follows from it.
+struct Survey {
+    measured: Measurement,
+    plan: Plan,
+    holdings: Holdings,
+    peers: Vec<Peer>,
+}
+
+/// Starts the thread, which ends when the directory is closed or dropped.
+pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
+    let evictor = Evictor { path: path.to_owned(), ..Evictor::default() };
+    let (shared, dir) = (dir.shared.clone(), Arc::downgrade(dir));
+    std::thread::Builder::new().name("evictor".to_owned()).spawn(move || evictor.run(&shared, &dir)).map(drop)
+}
+
+/// Measures the file system of `path`, or of its nearest existing parent. No share applies if that fails.
+pub(super) fn disk_of(path: &Path) -> Disk {
+    path.ancestors().find_map(|path| Disk::of(path).ok()).unwrap_or(Disk { size: 0, available: u64::MAX })
+}
+
+impl Evictor {
+    fn run(mut self, shared: &Shared, dir: &Weak<CacheDir>) {
+        let (mut ticked, mut written) = (Instant::now(), 0);
+        loop {
+            let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
+            let request = shared.room.next_request(if is_busy { QUICK_TICK } else { TICK });
+            let Some(dir) = dir.upgrade().filter(|_| !shared.room.is_closed()) else { return };
+            if ticked.elapsed() >= TICK {
+                ticked = Instant::now();
+                let is_idle = std::mem::replace(&mut written, shared.room.written()) == written;
+                self.tick(&dir, is_idle && request.is_none());
+            }
+            let was_woken = self.member.as_mut().is_some_and(Member::was_woken);
+            self.woken = if was_woken { Some(Instant::now()) } else { self.woken };
+            let is_due = self.due.is_some_and(|due| due <= Instant::now()) || self.pressure(&dir) > self.pressure;
+            if (request.is_some() || was_woken || is_due) && !self.round(&dir, request.unwrap_or_default()) {
+                drop(dir);
+                std::thread::sleep(QUICK_TICK);
+            }
+        }
+    }
+
+    fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
+        let deleted = dir.open_files().into_values().filter(|cache| cache.release_if_deleted()).count();
+        if deleted > 0 {
+            tracing::warn!(dir = %self.path.display(), files = deleted, "cache files were deleted; their chunks are fetched again");
+            dir.shared.room.wake();
+        }
+        // Other daemons can use the credit.
+        if let Some(member) = self.member.as_mut().filter(|it| is_idle && self.has_peers && it.status.credit > 0) {
+            dir.shared.room.revoke_credit();
+            member.status.credit = 0;
+            log_sharing_error(peers::lock(&self.path).and_then(|_lock| member.publish()));
+        }
+    }
+
+    fn pressure(&self, dir: &CacheDir) -> Pressure {
+        let disk = disk_of(&self.path);
+        match dir.shared.room.observe(disk) {
+            (used, budget) if used > budget.hard && disk.is_full() => Pressure::Full,
+            (used, budget) if used > budget.hard => Pressure::Hard,
+            (used, budget) if used > budget.soft => Pressure::Soft,
+            _ => Pressure::None,
+        }
+    }
+
+    /// Returns `false` if the writers got less credit than they should.
+    fn round(&mut self, dir: &CacheDir, request: Request) -> bool {
+        let survey = self.survey(dir, request);
+        let (mut plan, mut freed) = (survey.plan, 0);
+        if plan.unused > 0 {
+            freed = self.evict(dir, survey, request);
+            plan = self.survey(dir, Request { no_space: request.no_space && freed == 0, ..request }).plan;
+        }
+        if plan.any == 0 {
+            self.waiting_since = None;
+        }
+        let peers_may_help = self.waiting_since.is_some_and(|since| since.elapsed() < 2 * PEER_TIMEOUT);
+        if plan.credit < request.write && freed == 0 && !peers_may_help {
+            dir.shared.room.give_up();
+        }
+        self.pressure = self.pressure(dir);
+        self.backoff = match self.pressure {
+            _ if peers_may_help => QUICK_TICK,
+            Pressure::None => Duration::ZERO,
+            _ if freed > 0 => QUICK_TICK,
+            _ => (self.backoff * 2).clamp(TICK, MAX_BACKOFF),
+        };
+        let pause = Some(self.backoff).filter(|backoff| !backoff.is_zero());
+        self.due = pause.or(dir.shared.room.limits().quota.map(|_| MAX_BACKOFF)).map(|pause| Instant::now() + pause);
+        if !peers_may_help {
+            self.waiting_since = None;
+        }
+        plan.missing == 0 && plan.credit >= request.write || freed > 0
+    }
+
+    /// Measures the directory, grants credit, and publishes the result to other daemons.
+    fn survey(&mut self, dir: &CacheDir, request: Request) -> Survey {
+        let (room, limits) = (&dir.shared.room, dir.shared.room.limits());
+        // Without a quota, daemons have nothing to share until the disk fills.
+        let is_shared = match limits.quota {
+            Some(quota) => quota > 0,
+            None => self.member.is_some() || request.no_space || disk_of(&self.path).is_below(limits.keep_free),
+        };
+        let lock = is_shared.then(|| peers::lock(&self.path)).and_then(log_sharing_error);
+        let peers = lock.as_ref().and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
+        let (peers, written, disk) = (peers.unwrap_or_default(), room.written(), disk_of(&self.path));
+        let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
+            self.warn_once("cannot measure the cache, so nothing is evicted: check its directory and its disk", &error);
+            Inventory { used: room.observe(disk).0, ..Inventory::default() }
+        });
+        let used = inventory.used;
+        let holdings = Holdings::new(dir, inventory, &peers);
+        let own_unused = holdings.0.iter().filter(|holding| !holding.in_use).map(|holding| holding.entry.used);
+        let others_unused = steps(&peers).filter(|(rank, ..)| !rank.in_use).map(|(_, bytes, _)| bytes);
+        let credits = peers.iter().map(|peer| peer.status.credit).filter(|credit| *credit > 0);
+        let measured = Measurement {
+            written,
+            disk,
+            used,
+            in_use: used.saturating_sub(own_unused.chain(others_unused).sum()),
+            promised: credits.clone().sum(),
+            writers: credits.count() as u64,
+        };
+        let plan = room.settle(measured, request);
+        self.has_peers = !peers.is_empty();
+        if lock.is_some() {
+            let evictable = self.has_peers.then(|| holdings.summary(&dir.checks()));
+            log_sharing_error(self.publish(Status {
+                credit: plan.credit + plan.missing,
+                files: holdings.claimed(),
+                evictable,
+            }));
+            peers.iter().filter(|peer| peer.status.evictable.is_none() && self.member.is_some()).for_each(Peer::wake);
+        }
+        if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
+            self.warned.retain(|warning| warning.starts_with("cannot measure"));
+        }
+        Survey { measured, plan, holdings, peers }
+    }
+
+    fn publish(&mut self, status: Status) -> io::Result<()> {
+        let member = match self.member.take().filter(|member| !member.is_deleted()) {
+            Some(member) => self.member.insert(member),
+            None => self.member.insert(Member::join(&self.path)?),
+        };
+        member.status = status;
+        member.publish()
+    }
+
+    /// Evicts this daemon's part of the excess, and asks the others for theirs. Returns the freed bytes.
+    fn evict(&mut self, dir: &CacheDir, Survey { measured, plan, holdings, peers }: Survey, request: Request) -> u64 {
+        let (disk, limits) = (measured.disk, dir.shared.room.limits());
+        let recent = millis(SystemTime::now() - GRACE);
+        let mut candidates = holdings.candidates(|holding| plan.any > 0 || !holding.in_use);
+        let trusts_peers = self.waiting_since.is_none_or(|since| since.elapsed() < PEER_TIMEOUT);
+        let (own, asked) = divide(plan, recent, &candidates, if trusts_peers { &peers } else { &[] });
+        if !asked.is_empty() {
+            asked.into_iter().for_each(|peer| peers[peer].wake());
+            self.waiting_since = self.waiting_since.or((plan.any > 0).then(Instant::now));
+        }
+        let force = (disk.is_full() || request.no_space) && measured.used > disk.working_minimum() && plan.any > 0;
+        if own > plan.any {
+            candidates.retain(|candidate| !candidate.rank.in_use);
+        }
+        let Outcome { freed, in_use, kept } = holdings.evict(dir, &mut dir.checks(), candidates, own, force);
+        tracing::debug!(dir = %self.path.display(), freed, in_use, used = measured.used, ?plan, "evicted");
+        let sizes = format!(
+            "the cache has {}, and {} of {} are free",
+            Size(measured.used),
+            Size(disk.available),
+            Size(disk.size)
+        );
+        if in_use > 0 && limits.quota == Some(limits.budget(disk, measured.used).hard) && !request.no_space {
+            self.warn_once(
+                "images in use exceed the cache's quota; evicted chunks are fetched again: raise the quota",
+                &sizes,
+            );
+        } else if in_use > 0 {
+            self.warn_once(
+                "disk nearly full; evicting chunks of images in use, which are fetched again: free some space",
+                &sizes,
+            );
+        }
+        if let Some((blob, why)) = kept.first_key_value().filter(|_| freed < own.min(plan.any)) {
+            self.warn_once(
+                "the cache is over its limit and keeps blobs that it cannot evict; new chunks are not cached",
+                &format!("{blob}: {why}"),
+            );
+        }
+        freed
+    }
+
+    fn warn_once(&mut self, warning: &'static str, detail: &dyn std::fmt::Display) {
+        if !self.warned.contains(&warning) {
+            self.warned.push(warning);
+            tracing::warn!(dir = %self.path.display(), %detail, "{warning}");
+        }
+    }
+}
+
+/// Returns the summaries of `peers`, each step with the peer's index.
+fn steps(peers: &[Peer]) -> impl Iterator<Item = (Rank, u64, Option<usize>)> {
+    let steps = peers.iter().map(|peer| peer.status.evictable.iter().flatten());
+    steps.enumerate().flat_map(|(peer, steps)| steps.map(move |&(rank, bytes)| (rank, bytes, Some(peer))))
+}
+
+/// Divides an eviction by rank: returns this daemon's bytes, and the peers that have a part.
+fn divide(plan: Plan, recent: u64, candidates: &[Candidate], peers: &[Peer]) -> (u64, Vec<usize>) {
+    let mut all: Vec<_> = candidates.iter().map(|it| (it.rank, it.bytes, None)).chain(steps(peers)).collect();
+    all.sort_by_key(|(rank, ..)| *rank);
+    let (mut taken, mut own, mut asked) = (0, 0, Vec::new());
+    for (rank, bytes, peer) in all {
+        let goal = if rank.in_use || rank.last_read > recent { plan.any } else { plan.unused };
+        if taken >= goal {
+            break;
+        }
+        let bytes = bytes.min(goal - taken);
+        taken += bytes;
+        match peer {
+            Some(peer) if !asked.contains(&peer) => asked.push(peer),
+            Some(_) => {}
+            None => own += bytes,
+        }
+    }
+    (own, asked)
+}
+
+/// On a full or read-only disk each daemon acts alone.
+fn log_sharing_error<T>(result: io::Result<T>) -> Option<T> {
+    result.inspect_err(|error| tracing::debug!(%error, "cannot share the cache's limits with other daemons")).ok()
+}

@@ -1,0 +1,56 @@
+//! Counts what eviction costs.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use nydus_rafs::BlobId;
+
+use super::ranges;
+
+/// Bytes since the process started.
+#[derive(Debug, Default)]
+pub(crate) struct Total(AtomicU64);
+
+impl Total {
+    pub(super) fn add(&self, bytes: u64) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    pub(crate) evicted: Total,
+    pub(crate) refetched: Total,
+    /// Fetched without room in the cache.
+    pub(crate) uncached: Total,
+    /// The plain bytes that were ever evicted from the blobs of mounted images, merged.
+    ranges: Mutex<HashMap<BlobId, Vec<Range<u64>>>>,
+}
+
+impl History {
+    fn ranges(&self) -> MutexGuard<'_, HashMap<BlobId, Vec<Range<u64>>>> {
+        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn note_eviction(&self, blob: &BlobId, plain: &[Range<u64>]) {
+        let mut all = self.ranges();
+        let ranges = all.entry(blob.clone()).or_default();
+        *ranges = ranges::merge([ranges, plain].concat());
+    }
+
+    pub(super) fn note_fetch(&self, blob: &BlobId, plain: &Range<u64>) {
+        if self.ranges().get(blob).is_some_and(|evicted| ranges::overlaps(evicted, plain)) {
+            self.refetched.add(plain.end - plain.start);
+        }
+    }
+
+    pub(super) fn retain(&self, is_mounted: impl Fn(&BlobId) -> bool) {
+        self.ranges().retain(|blob, _| is_mounted(blob));
+    }
+}

@@ -1,0 +1,87 @@
+//! An operator's actions on a cache directory: list, prune and verify. All block.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use nydus_registry::space::Disk;
+
+use super::blob::Verified;
+use super::directory::CacheDir;
+use super::eviction::{Holding, Holdings};
+use super::inventory::Inventory;
+use super::{evictor, file, peers};
+
+/// The contents of a cache directory.
+#[derive(Debug)]
+pub(crate) struct Contents {
+    pub(crate) disk: Disk,
+    pub(crate) used: u64,
+    /// For each blob its allocated bytes, and its last read in milliseconds since the epoch.
+    pub(crate) blobs: BTreeMap<String, (u64, Option<u64>)>,
+}
+
+impl CacheDir {
+    pub(crate) fn contents(&self) -> io::Result<Contents> {
+        let (path, open) = (self.existing_path()?, self.open_files());
+        let (Inventory { entries, used }, mut blobs) = (Inventory::of(path)?, BTreeMap::new());
+        for (name, entry) in entries {
+            let last_read = open.get(&name).map_or(entry.last_read, |cache| cache.read_times().1);
+            let blob: &mut (u64, _) = blobs.entry(entry.stem).or_insert((0, None));
+            *blob = (blob.0 + entry.used, blob.1.max(Some(last_read).filter(|time| *time > 0 && entry.data > 0)));
+        }
+        Ok(Contents { disk: evictor::disk_of(path), used, blobs })
+    }
+
+    /// Evicts from the blobs that `filter` accepts, given their id and whether they are in use, until the directory has at most `to`
+    /// bytes. Returns the freed bytes, and why blobs stayed.
+    pub(crate) fn prune(
+        &self,
+        filter: impl Fn(&str, bool) -> bool,
+        to: u64,
+    ) -> io::Result<(u64, BTreeMap<String, String>)> {
+        let mut checks = self.checks();
+        checks.clear();
+        let (holdings, used) = self.holdings()?;
+        let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
+        let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
+        let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);
+        if outcome.freed >= bytes {
+            outcome.kept.clear();
+        }
+        self.shared.room.wake();
+        Ok((outcome.freed, outcome.kept))
+    }
+
+    /// Checks the chunks of the blobs that `filter` accepts, and evicts those that differ. Returns the blob and the result for each file.
+    pub(crate) fn verify(
+        &self,
+        filter: impl Fn(&str) -> bool,
+    ) -> io::Result<BTreeMap<String, (String, io::Result<Verified>)>> {
+        // A numbered copy that is not open was left by a killed daemon, and is not trusted anyway.
+        let is_wanted = |it: &Holding| {
+            it.entry.data > 0 && filter(&it.entry.stem) && (it.open.is_some() || it.name.ends_with(file::DATA))
+        };
+        let verify = |Holding { name, entry, open, .. }| {
+            let verified = open.map_or_else(|| self.borrow(&entry.stem), Ok).and_then(|cache| cache.verify());
+            // The daemon that has the file open checks it.
+            let is_foreign = verified.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+            (!is_foreign).then_some((name, (entry.stem, verified)))
+        };
+        Ok(self.holdings()?.0.0.into_iter().filter(is_wanted).filter_map(verify).collect())
+    }
+
+    fn holdings(&self) -> io::Result<(Holdings, u64)> {
+        let path = self.existing_path()?;
+        // This daemon's own status is among these, and must not hide its files.
+        let mut peers = if path.join(peers::DIRECTORY).exists() { peers::list(path, None)? } else { Vec::new() };
+        peers.retain(|peer| !peer.is_own());
+        let inventory = Inventory::of(path)?;
+        let used = inventory.used;
+        Ok((Holdings::new(self, inventory, &peers), used))
+    }
+
+    fn existing_path(&self) -> io::Result<&Path> {
+        self.path().ok_or_else(|| io::Error::other("no cache directory is configured"))
+    }
+}

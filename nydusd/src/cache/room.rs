@@ -1,0 +1,288 @@
+//! Admission of writes to a cache directory.
+//!
+//! A writer spends *credit*, which the [evictor](super::evictor) grants in small portions after it has measured the directory. The cache
+//! therefore never exceeds its budget, and a write costs no system call for that. A writer without credit waits briefly, and then
+//! leaves its chunk uncached.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use nydus_registry::space::{Budget, Disk, Limits};
+
+/// How long a writer waits for credit.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The portion of credit and of eviction is the smallest of these bytes, a twentieth of the budget and 0.5 % of the disk.
+const MAX_PORTION: u64 = 256 << 20;
+
+#[derive(Debug)]
+pub(super) struct Room {
+    state: Mutex<State>,
+    /// Wakes the evictor.
+    requested: Condvar,
+    /// Wakes the writers.
+    granted: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None`: no evictor runs, and every write is admitted.
+    limits: Option<Limits>,
+    disk: Disk,
+    /// The bytes of the directory, and those of images in use: as last measured, plus this process's writes.
+    used: u64,
+    in_use: u64,
+    credit: u64,
+    /// Below this, more credit is requested.
+    low_credit: u64,
+    /// All bytes ever admitted, and those of them that are not written yet.
+    admitted: u64,
+    writing: u64,
+    /// The evictor cannot make room, so writers do not wait.
+    is_stuck: bool,
+    request: Option<Request>,
+    is_closed: bool,
+}
+
+/// Why the evictor is woken.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Request {
+    /// The size of the largest write that needs credit; 0 if none does.
+    pub(super) write: u64,
+    /// A write has failed with `ENOSPC`.
+    pub(super) no_space: bool,
+}
+
+/// A measurement of the directory.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Measurement {
+    /// [`Room::written`] before it began.
+    pub(super) written: u64,
+    pub(super) disk: Disk,
+    pub(super) used: u64,
+    pub(super) in_use: u64,
+    /// The credit that other daemons have or wait for, and how many do.
+    pub(super) promised: u64,
+    pub(super) writers: u64,
+}
+
+/// What follows from a measurement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub(super) credit: u64,
+    /// The credit that is missing to a whole portion, if a writer asked.
+    pub(super) missing: u64,
+    /// Bytes to evict, of which only `any` may be in use.
+    pub(super) unused: u64,
+    pub(super) any: u64,
+}
+
+/// Credit for one write, until it is done.
+#[derive(Debug)]
+pub(super) struct Reservation<'r>(&'r Room, u64);
+
+impl Default for Room {
+    fn default() -> Self {
+        Self { state: Mutex::default(), requested: Condvar::new(), granted: Condvar::new() }
+    }
+}
+
+impl Room {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        self.state().limits.unwrap_or(Limits::NONE)
+    }
+
+    /// From now on writes need credit.
+    pub(super) fn set_limits(&self, limits: Limits, disk: Disk) {
+        let mut state = self.state();
+        if state.limits.replace(limits) != Some(limits) {
+            (state.credit, state.disk, state.is_stuck) = (0, disk, false);
+            self.request(&mut state, Request::default());
+        }
+    }
+
+    /// Returns `None` if there is no room. May block.
+    pub(super) fn reserve(&self, bytes: u64) -> Option<Reservation<'_>> {
+        let (mut state, began) = (self.state(), Instant::now());
+        let Some(limits) = state.limits else { return Some(Reservation(self, 0)) };
+        while state.credit < bytes {
+            if limits.quota.is_some_and(|quota| quota < bytes) {
+                return None;
+            }
+            self.request(&mut state, Request { write: bytes, no_space: false });
+            let left = CREDIT_TIMEOUT.saturating_sub(began.elapsed());
+            state.is_stuck |= left.is_zero();
+            if state.is_stuck || state.is_closed {
+                return None;
+            }
+            state = self.granted.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        state.credit -= bytes;
+        state.used += bytes;
+        state.in_use += bytes;
+        state.admitted += bytes;
+        state.writing += bytes;
+        if state.credit < state.low_credit {
+            self.request(&mut state, Request { write: bytes, no_space: false });
+        }
+        Some(Reservation(self, bytes))
+    }
+
+    /// Reports that the disk has refused a write.
+    pub(super) fn no_space(&self, bytes: u64) {
+        let mut state = self.state();
+        state.credit = 0;
+        self.request(&mut state, Request { write: bytes, no_space: true });
+    }
+
+    /// Returns whether fetched chunks can be cached at the moment.
+    pub(super) fn admits(&self) -> bool {
+        let state = self.state();
+        !state.is_stuck && state.limits.is_none_or(|limits| limits.quota != Some(0))
+    }
+
+    /// Returns the bytes that fit without evicting data in use, and 0 below `keep_free`.
+    pub(super) fn spare(&self) -> u64 {
+        let state = self.state();
+        let Some(limits) = state.limits else { return u64::MAX };
+        if state.is_stuck || state.disk.is_below(limits.keep_free) {
+            return 0;
+        }
+        let soft = limits.budget(state.disk, state.used).soft;
+        soft.saturating_sub(state.in_use + 3 * portion(limits, state.disk, soft))
+    }
+
+    /// Makes the evictor measure again.
+    pub(super) fn wake(&self) {
+        self.request(&mut self.state(), Request::default());
+    }
+
+    pub(super) fn close(&self) {
+        self.state().is_closed = true;
+        self.requested.notify_all();
+        self.granted.notify_all();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.state().is_closed
+    }
+
+    fn request(&self, state: &mut State, new: Request) {
+        let old = state.request.unwrap_or_default();
+        state.request = Some(Request { write: old.write.max(new.write), no_space: old.no_space || new.no_space });
+        self.requested.notify_one();
+    }
+
+    /// Takes the pending request, or the next within `timeout`.
+    pub(super) fn next_request(&self, timeout: Duration) -> Option<Request> {
+        let is_idle = |state: &mut State| state.request.is_none() && !state.is_closed;
+        let waited = self.requested.wait_timeout_while(self.state(), timeout, is_idle);
+        waited.unwrap_or_else(PoisonError::into_inner).0.request.take()
+    }
+
+    /// Returns the bytes that this process has written so far.
+    pub(super) fn written(&self) -> u64 {
+        let state = self.state();
+        state.admitted - state.writing
+    }
+
+    /// Records the free space; returns the estimated size of the directory and its budget.
+    pub(super) fn observe(&self, disk: Disk) -> (u64, Budget) {
+        let mut state = self.state();
+        state.disk = disk;
+        (state.used, state.limits.unwrap_or(Limits::NONE).budget(disk, state.used))
+    }
+
+    /// Replaces the credit according to a measurement.
+    pub(super) fn settle(&self, measured: Measurement, request: Request) -> Plan {
+        let mut state = self.state();
+        let unmeasured = state.admitted - measured.written;
+        let plan = plan(state.limits.unwrap_or(Limits::NONE), measured, unmeasured, request);
+        (state.disk, state.used, state.in_use) =
+            (measured.disk, measured.used + unmeasured, measured.in_use + unmeasured);
+        (state.credit, state.low_credit) = (plan.credit, (plan.credit + plan.missing) / 2);
+        state.is_stuck &= plan.credit < request.write.max(1);
+        self.granted.notify_all();
+        plan
+    }
+
+    /// Releases the writers that wait: no room can be made for them.
+    pub(super) fn give_up(&self) {
+        self.state().is_stuck = true;
+        self.granted.notify_all();
+    }
+
+    pub(super) fn revoke_credit(&self) {
+        self.state().credit = 0;
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.state().writing -= self.1;
+    }
+}
+
+fn portion(limits: Limits, disk: Disk, budget: u64) -> u64 {
+    // The mirror may spend the same free space at the same time.
+    let of_disk = if disk.size > 0 && limits.keep_free.of(disk.size) > 0 { disk.size / 200 } else { u64::MAX };
+    MAX_PORTION.min(budget / 20).min(of_disk)
+}
+
+/// `unmeasured` bytes were admitted during the measurement.
+fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request) -> Plan {
+    let Measurement { disk, promised, writers, .. } = measured;
+    let Budget { soft, mut hard } = limits.budget(disk, measured.used);
+    if request.no_space {
+        hard = hard.min(measured.used);
+    }
+    let (used, portion) = (measured.used + unmeasured, portion(limits, disk, hard));
+    let share = (portion / (writers + 1)).max(request.write);
+    let credit = share.min(hard.saturating_sub(used + promised));
+    let wanted = if (1..=hard).contains(&request.write) { share } else { 0 };
+    // One portion more spares the next round. Only new data may take the place of the working minimum.
+    let excess = |budget: u64, reserved: u64| match (used + reserved).saturating_sub(budget) {
+        0 => 0,
+        excess if reserved > 0 => excess + portion,
+        excess => excess + portion.min(budget.saturating_sub(disk.working_minimum())),
+    };
+    let any = excess(hard, promised + wanted);
+    Plan { credit, missing: wanted.saturating_sub(credit), unused: excess(soft, 0).max(any), any }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// All sizes in MiB, on a disk of 10,000.
+    fn planned(quota: Option<u64>, available: u64, used: u64, promised: u64, write: u64) -> [u64; 3] {
+        let limits = Limits { quota: quota.map(|quota| quota * MIB), ..Limits::default() };
+        let disk = Disk { size: 10_000 * MIB, available: available * MIB };
+        let writers = promised.min(1);
+        let measured = Measurement { disk, used: used * MIB, promised: promised * MIB, writers, ..Default::default() };
+        let plan = plan(limits, measured, 0, Request { write: write * MIB, no_space: false });
+        [plan.credit, plan.unused, plan.any].map(|bytes| bytes / MIB)
+    }
+
+    #[test]
+    fn shares_decide_what_is_evicted() {
+        assert_eq!(planned(None, 5000, 3000, 0, 1), [50, 0, 0]);
+        assert_eq!(planned(None, 1900, 3000, 0, 1), [50, 150, 0]);
+        assert_eq!(planned(None, 1500, 3000, 0, 0), [0, 550, 150]);
+        assert_eq!(planned(None, 0, 1000, 0, 0), [0, 800, 800], "the working minimum stays");
+        assert_eq!(planned(None, 0, 200, 0, 1), [0, 20, 20], "new data replaces it");
+    }
+
+    #[test]
+    fn credit_stays_within_quota() {
+        assert_eq!(planned(Some(400), 5000, 390, 0, 0), [10, 0, 0]);
+        assert_eq!(planned(Some(400), 5000, 390, 0, 1), [10, 30, 30]);
+        assert_eq!(planned(Some(400), 5000, 380, 15, 1), [5, 25, 25], "another daemon has credit");
+        assert_eq!(planned(Some(0), 5000, 7, 0, 0), [0, 7, 7]);
+    }
+}

@@ -1,0 +1,202 @@
+//! The limits of the cache directories, and the operations of `/api/v1/cache`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::{join, join_all};
+use nydus_rafs::BlobId;
+use nydus_registry::space::Limits;
+use nydus_registry::{Route, text};
+
+use super::{Daemon, Inner, lock};
+use crate::api::cache::{
+    BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
+};
+use crate::cache::{Availability, CacheDir, Images};
+use crate::instance::Instance;
+use crate::reader::Store;
+
+/// The limit for all checks of sources before one eviction.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_CHECKS: usize = 32;
+
+/// The images of one cache directory.
+#[derive(Debug)]
+struct Mounted {
+    daemon: Weak<Inner>,
+    dir: Weak<CacheDir>,
+}
+
+impl Mounted {
+    fn all(&self) -> Vec<Arc<Instance>> {
+        let mut all = self.daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
+        all.retain(|image| Arc::as_ptr(&image.store().context.dir) == self.dir.as_ptr());
+        all
+    }
+}
+
+/// Without a snapshotter's report, any mounted image may be.
+fn is_in_use(image: &Instance) -> bool {
+    image.containers() != Some(0)
+}
+
+impl Images for Mounted {
+    fn blobs(&self) -> HashMap<BlobId, bool> {
+        let mut blobs = HashMap::new();
+        for image in self.all() {
+            image.blob_sizes().for_each(|(blob, _)| *blobs.entry(blob.clone()).or_default() |= is_in_use(&image));
+        }
+        blobs
+    }
+
+    fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability> {
+        let mut routes: HashMap<BlobId, Vec<_>> = blobs.into_iter().map(|blob| (blob, Vec::new())).collect();
+        for image in self.all() {
+            for (blob, _) in image.blob_sizes() {
+                routes.get_mut(blob).into_iter().for_each(|it| it.push((image.route().clone(), is_in_use(&image))));
+            }
+        }
+        let Some(daemon) = self.daemon.upgrade() else { return HashMap::new() };
+        let (sender, answers) = std::sync::mpsc::channel();
+        let checks = futures::stream::iter(routes).for_each_concurrent(MAX_CONCURRENT_CHECKS, move |(blob, routes)| {
+            let sender = sender.clone();
+            async move {
+                let availability = check(&blob, &routes).await;
+                // The receiver lives until all senders are dropped.
+                drop(sender.send((blob, availability)));
+            }
+        });
+        daemon.runtime.spawn(async { tokio::time::timeout(CHECK_TIMEOUT, checks).await });
+        answers.into_iter().collect()
+    }
+}
+
+/// Each image in use must be able to fetch the blob: it has its own repository and credential.
+async fn check(blob: &BlobId, routes: &[(Route, bool)]) -> Availability {
+    let confirmed = join_all(routes.iter().filter(|(_, in_use)| *in_use).map(|(route, _)| route.confirm(blob)));
+    let mirrored = join_all(routes.iter().max_by_key(|(_, in_use)| *in_use).map(|(route, _)| route.mirrored(blob)));
+    let (confirmed, mirrored) = join(confirmed, mirrored).await;
+    let failure = confirmed.into_iter().find_map(Result::err);
+    let failure = failure.map(|error| format!("an image in use could not fetch it again: {}", text::report(&error)));
+    Availability { failure, mirrored: mirrored.concat() }
+}
+
+impl Daemon {
+    /// Gives a new store the limits that a predecessor had for its directory `key`, or the default ones.
+    pub(super) fn limit_new_store(&self, key: &Path, store: &Store) {
+        let limits = *lock(&self.0.cache_limits).entry(key.to_string_lossy().into_owned()).or_default();
+        store.context.dir.set_limits(limits);
+    }
+
+    /// Changes the limits of one store, or of all. The caller saves the namespace.
+    pub(super) fn set_cache_limits(&self, limits: Limits, only: Option<&Store>) {
+        for (key, dir) in self.directories() {
+            if only.is_none_or(|store| Arc::ptr_eq(&store.context.dir, &dir)) {
+                lock(&self.0.cache_limits).insert(key.to_string_lossy().into_owned(), limits);
+                dir.set_limits(limits);
+            }
+        }
+    }
+
+    /// Starts the evictors. Call it when the images are in the namespace: before, none would count as in use.
+    pub(super) fn enforce_cache_limits(&self) {
+        for (path, dir) in self.directories() {
+            if let Err(error) = dir.enforce_limits(self.mounted(&dir)) {
+                tracing::error!(dir = %path.display(), %error, "cannot start the cache's evictor; nothing is cached");
+            }
+        }
+    }
+
+    fn directories(&self) -> BTreeMap<PathBuf, Arc<CacheDir>> {
+        self.stores().iter().map(|(path, store)| (path.clone(), store.context.dir.clone())).collect()
+    }
+
+    fn mounted(&self, dir: &Arc<CacheDir>) -> Mounted {
+        Mounted { daemon: Arc::downgrade(&self.0), dir: Arc::downgrade(dir) }
+    }
+
+    /// Blocks.
+    pub(crate) fn change_cache(&self, change: &CacheChange) {
+        if let Some(limits) = change.limits {
+            self.set_cache_limits(limits, None);
+        }
+        for (mountpoint, containers) in &change.containers {
+            self.0.namespace.get(mountpoint).into_iter().for_each(|image| image.set_containers(*containers));
+        }
+        self.0.namespace.save();
+        self.directories().values().for_each(|dir| dir.review());
+    }
+
+    /// Blocks.
+    pub(crate) fn cache_report(&self) -> io::Result<CacheReport> {
+        let describe = |image: Arc<Instance>| {
+            let blobs = image.blob_sizes().map(|(blob, size)| (blob.to_string(), size)).collect();
+            let report = ImageReport { source: image.route().place(), containers: image.containers(), blobs };
+            (image.mountpoint().to_owned(), report)
+        };
+        let report = |(path, dir): (PathBuf, Arc<CacheDir>)| {
+            let (contents, history) = (dir.contents().map_err(within(&path))?, dir.history());
+            let blob =
+                |(used, last_read): (u64, Option<u64>)| BlobReport { used, last_read: last_read.map(|at| at / 1000) };
+            Ok(DirectoryReport {
+                path,
+                limits: dir.limits(),
+                disk: contents.disk,
+                used: contents.used,
+                evicted_bytes: history.evicted.get(),
+                refetched_bytes: history.refetched.get(),
+                uncached_bytes: history.uncached.get(),
+                blobs: contents.blobs.into_iter().map(|(id, files)| (id, blob(files))).collect(),
+                images: self.mounted(&dir).all().into_iter().map(describe).collect(),
+            })
+        };
+        Ok(CacheReport { directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()? })
+    }
+
+    /// Blocks.
+    pub(crate) fn prune_cache(&self, prune: &Prune) -> io::Result<Pruned> {
+        let is_wanted = |blob: &str, in_use| is_listed(prune.blobs.as_deref(), blob) && !(prune.unused && in_use);
+        let mut pruned = Pruned::default();
+        for (path, dir) in self.directories() {
+            let (freed, kept) = dir.prune(is_wanted, prune.to).map_err(within(&path))?;
+            pruned.freed += freed;
+            pruned.kept.extend(kept);
+        }
+        tracing::info!(freed = pruned.freed, kept = pruned.kept.len(), "cache pruned");
+        Ok(pruned)
+    }
+
+    /// Blocks.
+    pub(crate) fn verify_cache(&self, verify: &Verify) -> io::Result<BTreeMap<String, Verification>> {
+        let mut files = BTreeMap::new();
+        for (path, dir) in self.directories() {
+            let results = dir.verify(|blob| is_listed(verify.blobs.as_deref(), blob)).map_err(within(&path))?;
+            for (name, (blob, result)) in results {
+                let (error, found) = (result.as_ref().err().map(io::Error::to_string), result.unwrap_or_default());
+                let file = path.join(name).to_string_lossy().into_owned();
+                if found.corrupt > 0 {
+                    tracing::warn!(
+                        file,
+                        chunks = found.corrupt,
+                        "corrupt chunks removed from the cache: check the disk"
+                    );
+                }
+                let (chunks, bytes, corrupt) = (found.chunks, found.bytes, found.corrupt);
+                files.insert(file, Verification { blob, chunks, bytes, corrupt, error });
+            }
+        }
+        Ok(files)
+    }
+}
+
+fn is_listed(blobs: Option<&[String]>, blob: &str) -> bool {
+    blobs.is_none_or(|blobs| blobs.iter().any(|listed| listed == blob))
+}
+
+fn within(dir: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("cannot read the cache directory {}: {error}", dir.display()))
+}
