@@ -18,7 +18,7 @@ use nydusd::api::address::Address;
 use nydusd::api::client::Client;
 use nydusd::config::Template;
 use tokio::net::UnixStream;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::credentials::ResolvedCredential;
@@ -29,6 +29,7 @@ use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
 pub mod bootstrap;
+mod cache;
 mod error;
 mod instance;
 mod lower;
@@ -127,6 +128,8 @@ struct Inner {
     tried_credentials: sources::TriedCredentials,
     repositories: Arc<Repositories>,
     tls_probe: TlsProbe,
+    /// Signals that a daemon may have to be told something about its cache.
+    unreported: watch::Sender<()>,
     closing: CancellationToken,
 }
 
@@ -160,6 +163,7 @@ struct Daemon {
 struct State {
     process: Option<Process>,
     mounted: HashMap<u64, Owner>,
+    reported: cache::Reported,
     watched: bool,
     /// A different program is installed, but could not take over.
     outdated: bool,
@@ -179,6 +183,11 @@ impl Daemon {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
         self.state.lock().expect("not poisoned")
+    }
+
+    /// Returns an image's mountpoint in nydusd's API.
+    fn path_of(&self, image: u64) -> String {
+        if self.serves == Scope::All { format!("/{image}") } else { "/".to_owned() }
     }
 
     fn client(&self) -> Client {
@@ -226,6 +235,7 @@ impl Daemons {
             tried_credentials: sources::TriedCredentials::default(),
             repositories,
             tls_probe,
+            unreported: watch::Sender::default(),
             closing: CancellationToken::new(),
         };
         Self { inner: Arc::new(inner) }

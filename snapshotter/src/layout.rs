@@ -8,7 +8,7 @@
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
 //!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
-//!       socket/own.sock                        the snapshotter's API for nydusd: credentials and sources
+//!       socket/own.sock                        the snapshotter's API for nydusd (credentials, sources) and nydusctl (images)
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of eStargz indexing
 //!       cache/                                 blob caches, unless the template names another directory

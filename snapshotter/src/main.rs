@@ -77,6 +77,12 @@ fn open_log(config: &Config) -> Result<()> {
             let path = directory.join("nydus-snapshotter.log");
             let opened =
                 private::create_dir(directory).and_then(|()| private::options().create(true).append(true).open(&path));
+            // Only a running snapshotter can free space.
+            if opened.as_ref().is_err_and(private::is_full) {
+                open_log(&Config { log_to: LogTo::Stdout, ..config.clone() })?;
+                tracing::warn!(path = %path.display(), "disk is full: logging to standard output instead");
+                return Ok(());
+            }
             let file = opened.with_context(|| format!("opening the log {}", path.display()))?;
             registry.with(log.with_writer(std::sync::Mutex::new(OneLine::new(file))).with_filter(filter)).init();
             private::tighten(&path);

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Every call is one transaction, durable when it returns. Only the ID of an uncommitted transaction is reused, so an existing
-//! directory for a new ID is a leftover.
+//! directory for a new ID is a leftover. Removals use reserved disk space, so they succeed on a full disk.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -27,6 +27,7 @@ use crate::usage::Usage;
 mod database;
 mod record;
 mod sources;
+mod storage;
 
 use database::Database;
 pub use record::{Ancestor, Frozen, Instance, Kind, Record, Stage};
@@ -54,7 +55,7 @@ impl Meta {
     /// If another process keeps it open for more than four seconds, or it cannot be read.
     pub fn open(path: &Path) -> Result<Self> {
         let meta = Self { db: Database::open(path)? };
-        meta.write(|txn| {
+        meta.db.write_reserved(|txn| {
             // Creates missing tables, so that readers can rely on them.
             txn.open_table(SNAPSHOTS)?;
             txn.open_table(NAMES)?;
@@ -191,12 +192,18 @@ impl Meta {
     /// # Errors
     /// `NotFound`, or `FailedPrecondition` if the snapshot has a child.
     pub fn remove(&self, key: &str) -> Result<Record> {
-        self.write(|txn| {
+        self.remove_checked(key, |_| {})
+    }
+
+    /// Like [`Meta::remove`]. Calls `removable` after the checks and before anything is written.
+    pub(crate) fn remove_checked(&self, key: &str, removable: impl FnOnce(&Record)) -> Result<Record> {
+        self.db.write_reserved(|txn| {
             let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
             let based = txn.open_table(CHILDREN)?.range((record.id, 0)..=(record.id, u64::MAX))?.next().is_some();
             if based {
                 return Err(SnapshotError::FailedPrecondition(format!("cannot remove snapshot {key:?} with child")));
             }
+            removable(&record);
             delete(txn, key, &record)?;
             if let Some(blob) = labels::data_blob(&record.labels) {
                 txn.open_table(GARBAGE)?.insert(blob.as_str(), ())?;
@@ -302,6 +309,31 @@ impl Meta {
         })
     }
 
+    /// Returns, for each bootstrap snapshot, the keys of the active snapshots and views on it, also of those on local layers above it.
+    pub(crate) fn containers(&self, images: &[u64]) -> Result<Vec<Vec<String>>> {
+        self.db.read(|txn| {
+            let (snapshots, names) = (txn.open_table(SNAPSHOTS)?, txn.open_table(NAMES)?);
+            let children = txn.open_table(CHILDREN)?;
+            let of_image = |image: &u64| {
+                let (mut keys, mut parents) = (Vec::new(), vec![*image]);
+                while let Some(parent) = parents.pop() {
+                    for row in children.range((parent, 0)..=(parent, u64::MAX))? {
+                        let Some(key) = names.get(row?.0.value().1)? else { continue };
+                        let Some(value) = snapshots.get(key.value())? else { continue };
+                        let record: Record = decode(key.value(), value.value())?;
+                        if record.kind != Kind::Committed {
+                            keys.push(key.value().to_owned());
+                        } else if !labels::content(&record.labels).is_image() {
+                            parents.push(record.id);
+                        }
+                    }
+                }
+                Ok(keys)
+            };
+            images.iter().map(of_image).collect()
+        })
+    }
+
     /// Records an image as intended or live.
     ///
     /// # Errors
@@ -319,7 +351,7 @@ impl Meta {
 
     /// Removes an image's record, and marks its blobs as candidates for deletion.
     pub fn forget_instance(&self, id: u64) -> Result<()> {
-        self.write(|txn| {
+        self.db.write_reserved(|txn| {
             let mut instances = txn.open_table(INSTANCES)?;
             let gone: Option<Instance> =
                 instances.remove(id)?.map(|value| decode("an instance", value.value())).transpose()?;
@@ -360,7 +392,7 @@ impl Meta {
     /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
     /// garbage table.
     pub fn frozen(&self, work: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
-        self.write(|txn| {
+        self.db.write_reserved(|txn| {
             let mut frozen = Frozen::default();
             for row in txn.open_table(SNAPSHOTS)?.iter()? {
                 let (key, value) = row?;

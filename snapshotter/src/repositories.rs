@@ -59,6 +59,14 @@ impl From<tonic::Status> for ScanError {
     }
 }
 
+/// An image record of containerd.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name {
+    pub(crate) name: String,
+    /// Of its index or manifest.
+    pub(crate) digest: String,
+}
+
 /// Keeps the recorded repositories up to date.
 pub(crate) struct Repositories {
     meta: Arc<Meta>,
@@ -68,6 +76,8 @@ pub(crate) struct Repositories {
     caller: watch::Sender<Option<i32>>,
     /// Locked while a scan runs.
     scanner: Mutex<Scanner>,
+    /// All names of each lazy snapshot at the last scan, pulled or not.
+    names: std::sync::Mutex<HashMap<u64, BTreeSet<Name>>>,
     /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
     /// Whether a call has waited for containerd's location; only the first does.
@@ -95,8 +105,8 @@ struct LazySnapshot {
 
 impl Repositories {
     pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
-        let (address, caller, scanner, warned, awaited) = Default::default();
-        Self { meta, keychain, address, caller, scanner, warned, awaited }
+        let (address, caller, scanner, names, warned, awaited) = Default::default();
+        Self { meta, keychain, address, caller, scanner, names, warned, awaited }
     }
 
     /// Records the process behind a new connection, if it is containerd.
@@ -168,6 +178,12 @@ impl Repositories {
         if tokio::time::timeout(SCAN_TIMEOUT, scan).await.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
+    }
+
+    /// Returns the names of the images that contain each lazy snapshot.
+    pub(crate) async fn names(self: &Arc<Self>) -> HashMap<u64, BTreeSet<Name>> {
+        self.refresh().await;
+        self.names.lock().expect("not poisoned").clone()
     }
 
     /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
@@ -265,6 +281,16 @@ impl Repositories {
             }
             ids.into_iter().for_each(|id| names.entry(id).or_default().push(name));
         }
+
+        let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
+        for Image { name, target: Target { digest, .. } } in &images {
+            by_digest.entry(digest).or_default().push(Name { name: name.clone(), digest: digest.clone() });
+        }
+        let names_of = |snapshot: &LazySnapshot| {
+            let images = names.get(&snapshot.chain).into_iter().flatten();
+            (snapshot.id, images.flat_map(|(image, _)| &by_digest[image.target.digest.as_str()]).cloned().collect())
+        };
+        *self.names.lock().expect("not poisoned") = snapshots.iter().map(names_of).collect();
 
         let mut changed = Vec::new();
         for LazySnapshot { id, chain, implied, repositories: before } in snapshots {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use nydus_registry::private::is_full;
 use nydusd::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -15,7 +16,7 @@ use crate::api::authority::Connection;
 use crate::api::grpc::Service;
 use crate::api::image_service::ImageService;
 use crate::api::metrics::Metrics;
-use crate::api::server::{self, SocketOwner};
+use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
 use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
@@ -29,6 +30,7 @@ use crate::snapshots::Snapshots;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
 use crate::snapshots::overlay;
+use crate::status::full_text;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
@@ -105,9 +107,6 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::spawn(
         repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
     );
-    // Before any nydusd starts: its first read may need a new credential.
-    let own = server::bind(&layout.own_socket(), SocketOwner::default()).await?;
-    tokio::spawn(axum::serve(own, system_api::private(daemons.clone())).into_future());
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
@@ -123,6 +122,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     snapshots.wait_for_removals(sync_remove);
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
+    // Before any nydusd starts: its first read may need a new credential.
+    serve_own_socket(sources.clone()).await?;
     if let Some(listener) = metrics_listener {
         tokio::spawn(axum::serve(listener, system_api::metrics(sources.clone())).into_future());
     }
@@ -189,6 +190,29 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         tracing::debug!(%error, "cannot delete socket");
     }
     tracing::info!("stopped");
+    Ok(())
+}
+
+/// Serves nydusd and nydusctl. On a full disk it keeps trying in the background, because only a running snapshotter can free space.
+async fn serve_own_socket(sources: Sources) -> Result<()> {
+    let path = sources.layout.own_socket();
+    let mut bound = server::bind(&path, SocketOwner::default()).await;
+    match &bound {
+        Err(BindError::Io { source, .. }) if is_full(source) => {
+            tracing::warn!(path = %path.display(), "disk is full: nydusd cannot renew credentials until this socket can be created");
+        }
+        _ => bound = Ok(bound?),
+    }
+    tokio::spawn(async move {
+        loop {
+            match bound {
+                Ok(listener) => return axum::serve(listener, system_api::own(sources)).await,
+                Err(error) => tracing::debug!(error = full_text(&error), "retrying"),
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            bound = server::bind(&path, SocketOwner::default()).await;
+        }
+    });
     Ok(())
 }
 

@@ -161,6 +161,7 @@ impl Snapshots {
                 }
                 made
             })?;
+            inner.daemons.containers_changed();
             Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
         })
         .await
@@ -227,6 +228,7 @@ impl Snapshots {
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let record = self.blocking(move |inner| inner.meta.commit(&name, &key, &labels)).await?;
+        self.inner.daemons.containers_changed();
         if labels::content(&record.labels) == Content::Bootstrap {
             self.inner.daemons.mount_ahead(&record);
         }
@@ -249,7 +251,8 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
-        let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
+        let record = self.blocking(move |inner| inner.remove_record(&key)).await?;
+        self.inner.daemons.containers_changed();
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();
@@ -387,6 +390,22 @@ impl Inner {
         Ok((plan, records))
     }
 
+    /// Removes a snapshot's record.
+    ///
+    /// The database's reserve does not help on a copy-on-write file system, or if the disk was full before it could be made. Then a
+    /// snapshot's files go first. If the record stays, it is like one whose files a power cut took, and containerd removes it again.
+    fn remove_record(&self, key: &str) -> Result<Record> {
+        let mut files = None;
+        let note = |record: &Record| files = (labels::content(&record.labels) == Content::Files).then_some(record.id);
+        match (self.meta.remove_checked(key, note), files) {
+            (Err(error), Some(id)) if error.is_full() => {
+                self.discard(id)?;
+                self.meta.remove(key)
+            }
+            (result, _) => result,
+        }
+    }
+
     fn existing(&self, key: &str) -> Result<(Record, Layer, Plan, Vec<Record>)> {
         let record = self.meta.stat(key)?;
         if record.kind == Kind::Committed {
@@ -476,8 +495,11 @@ impl Inner {
 
     fn measure(&self, id: u64) -> Result<Usage> {
         let usage = self.walk(id)?;
-        self.meta.measured(id, usage)?;
-        Ok(usage)
+        match self.meta.measured(id, usage) {
+            // kubelet needs the figure most on a full disk. The next call measures again.
+            Err(error) if error.is_full() => Ok(usage),
+            stored => stored.map(|()| usage),
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use nydus_registry::private::is_full;
 use tonic::{Code, Status};
 
 /// A snapshot call failed.
@@ -78,6 +79,15 @@ impl SnapshotError {
             Self::Image(_) | Self::Io { .. } | Self::Records(_) | Self::BadRecord { .. } | Self::Task(_) => {
                 Code::Unknown
             }
+        }
+    }
+
+    /// Whether the cause is a full disk.
+    pub(crate) fn is_full(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => is_full(source),
+            Self::Records(error) => matches!(&**error, redb::Error::Io(source) if is_full(source)),
+            _ => false,
         }
     }
 

@@ -3,8 +3,9 @@
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
+use nydusd::api::cache::{CacheReport, DirectoryReport};
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::Histogram;
@@ -73,6 +74,17 @@ impl Metrics {
 
     /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
+        self.text_with(daemons, &[], cache, process)
+    }
+
+    /// Like [`Self::text`], with the cache counters of each daemon.
+    pub(super) fn text_with(
+        &self,
+        daemons: &[Report],
+        counters: &[(String, CacheReport)],
+        cache: &Cache,
+        process: Usage,
+    ) -> String {
         let mut registry = Registry::default();
         let help = "Duration of snapshot operations, in milliseconds";
         registry.register("snapshotter_snapshot_operation_elapsed_milliseconds", help, self.durations.clone());
@@ -102,11 +114,29 @@ impl Metrics {
             memory.get_or_create(&[("daemon_id", daemon.name.clone())]).set(resident);
         }
         registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
+        register_cache(&mut registry, counters);
 
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a string cannot fail");
         // The encoder writes `le="5.0"`, which Prometheus 2 stores as a different series than `le="5"`.
         BOUNDS.iter().fold(text, |text, bound| text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\"")))
+    }
+}
+
+fn register_cache(registry: &mut Registry, reports: &[(String, CacheReport)]) {
+    let mut register = |name: &str, help: &str, value: fn(&DirectoryReport) -> u64| {
+        let family = Family::<_, Counter>::default();
+        for (daemon, report) in reports {
+            family.get_or_create(&[("daemon_id", daemon.clone())]).inc_by(report.directories.iter().map(value).sum());
+        }
+        registry.register(name, help, family);
+    };
+    register("nydusd_cache_evicted_bytes", "Disk space freed by eviction and pruning", |dir| dir.evicted_bytes);
+    register("nydusd_cache_refetched_bytes", "Data fetched again after its eviction", |dir| dir.refetched_bytes);
+    register("nydusd_cache_uncached_bytes", "Data fetched but not cached, for lack of room", |dir| dir.uncached_bytes);
+    let directories = reports.iter().flat_map(|(_, report)| &report.directories);
+    if let Some(quota) = directories.filter_map(|directory| directory.limits.quota).min() {
+        registry.register("nydusd_cache_quota_bytes", "Quota of the node's chunk cache", ConstGauge::new(quota));
     }
 }
 

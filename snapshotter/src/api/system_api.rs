@@ -13,6 +13,7 @@ use axum::routing::{get, put};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::api::images;
 use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::daemons::Daemons;
 use crate::layout::Layout;
@@ -40,11 +41,12 @@ pub fn metrics(sources: Sources) -> Router {
     Router::new().route("/v1/metrics", get(show_metrics)).with_state(sources)
 }
 
-/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade` and the metrics. The rest of upstream's API returns 501.
+/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade`, `GET /api/v1/images` and the metrics. The rest of upstream's API returns 501.
 pub fn system(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/daemons/upgrade", put(upgrade))
+        .route("/api/v1/images", get(show_images))
         .route("/v1/metrics", get(show_metrics))
         .fallback(async |uri: Uri| unknown_route(&uri))
         .with_state(sources)
@@ -58,6 +60,21 @@ pub fn private(daemons: Daemons) -> Router {
         .route("/api/v1/daemons/{id}/backend/alternatives", get(show_alternatives))
         .route("/api/v1/daemons/{id}/backend/credential", get(show_credential))
         .with_state(daemons)
+}
+
+/// Serves the routes of [`private`], and the images: `nydusctl` needs them also where the system API is disabled.
+pub(crate) fn own(sources: Sources) -> Router {
+    let private = private(sources.daemons.clone());
+    Router::new().route("/api/v1/images", get(show_images)).with_state(sources).merge(private)
+}
+
+async fn show_images(State(sources): State<Sources>) -> Response {
+    let names = sources.daemons.repositories().names().await;
+    match tokio::task::spawn_blocking(move || images::list(&sources, names)).await {
+        Ok(Ok(images)) => axum::Json(images).into_response(),
+        Ok(Err(error)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    }
 }
 
 async fn show_backend(
@@ -129,8 +146,9 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 }
 
 async fn show_metrics(State(sources): State<Sources>) -> Response {
+    let counters = sources.daemons.cache_counters().await;
     let text = tokio::task::spawn_blocking(move || {
-        sources.metrics.text(&sources.daemons.report(), &sources.cache, Usage::of("self"))
+        sources.metrics.text_with(&sources.daemons.report(), &counters, &sources.cache, Usage::of("self"))
     })
     .await;
     match text {

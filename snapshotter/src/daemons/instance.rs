@@ -126,7 +126,7 @@ impl Inner {
             }
             return Err(error);
         }
-        daemon.lock().mounted.insert(image, owner);
+        self.set_mounted(daemon, image, owner);
         tracing::info!(image, reference, blobs, daemon = daemon.name, "image mounted");
         Ok(owner)
     }
@@ -162,7 +162,7 @@ impl Inner {
         let record = self.meta.by_id(image).map_err(|error| Arc::new(error.into()))?;
         let Some(record) = record else { return Ok(false) };
         if present && let Ok(owner) = root_owner(self.layout.rafs(image)).await {
-            daemon.lock().mounted.insert(image, owner);
+            self.set_mounted(daemon, image, owner);
             return Ok(true);
         }
         self.attempt(&record).await?;

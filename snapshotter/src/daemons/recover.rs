@@ -183,8 +183,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Starts to monitor a daemon, unless it is monitored already.
+    /// Starts to monitor a daemon, unless it is monitored already, and reports to its new process.
     pub(super) fn watch(self: &Arc<Self>, daemon: &Arc<Daemon>) {
+        self.report_all(daemon);
         {
             let mut state = daemon.lock();
             if state.watched {
@@ -198,6 +199,7 @@ impl Inner {
             tokio::select! {
                 () = closing.cancelled() => {}
                 () = inner.supervise(&daemon) => {}
+                () = inner.keep_reporting(&daemon) => {}
             }
             daemon.lock().watched = false;
         });
@@ -212,7 +214,9 @@ impl Inner {
                 continue;
             }
             let op_lock = daemon.op_lock.clone().write_owned().await;
-            let wanted = self.is_used(daemon);
+            // A dedicated daemon is stopped after its snapshot is removed, but before its image is forgotten.
+            let removed = matches!(daemon.serves, Scope::One(image) if matches!(self.meta.by_id(image), Ok(None)));
+            let wanted = !removed && self.is_used(daemon);
             if daemon.alive() {
                 continue;
             }

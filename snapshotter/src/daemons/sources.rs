@@ -175,7 +175,7 @@ impl Inner {
         Ok(json!({"type": "registry", "config": template.backend_table()}))
     }
 
-    async fn blocking<T: Send + 'static>(
+    pub(super) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {

@@ -3,7 +3,6 @@
 //! The holder of a dead nydusd starts a successor by itself ([`nydusd::failover`]): the mount stays, and reads wait. So the holder is
 //! queried before a dead daemon is restarted. A mount without a server is never accessed, because the access would block.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -12,8 +11,7 @@ use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
-use super::{Daemon, Inner, Process, Scope, process};
-use crate::meta::Kind;
+use super::{Daemon, Inner, Process, process};
 use crate::mountinfo::is_mounted;
 
 /// How often the holder is polled for a successor.
@@ -45,6 +43,7 @@ impl Inner {
                 && info.state == DaemonState::Running
             {
                 let known = daemon.lock().process.replace(process);
+                self.report_all(daemon);
                 let upgraded = status.is_some_and(|status| status.takeover == Takeover::Upgrade);
                 let lost = forget_lost(daemon, &info);
                 if !lost.is_empty() {
@@ -106,25 +105,15 @@ impl Inner {
     /// Returns the snapshot keys of the containers on a daemon's images.
     fn users_of(&self, daemon: &Daemon) -> Result<Vec<String>, crate::status::SnapshotError> {
         let instances = self.meta.instances()?.into_iter().filter(|instance| instance.daemon == daemon.name);
-        let images: BTreeSet<u64> = instances.map(|instance| instance.id).collect();
-        let mut found = Vec::new();
-        for (key, record) in self.meta.list()? {
-            if record.kind != Kind::Committed
-                && self.meta.ancestors(&record.parent)?.iter().any(|(_, parent)| images.contains(&parent.id))
-            {
-                found.push(key);
-            }
-        }
-        Ok(found)
+        let images: Vec<u64> = instances.map(|instance| instance.id).collect();
+        Ok(self.meta.containers(&images)?.concat())
     }
 }
 
 /// Forgets and returns the images that a successor does not serve. The next container on one of them retries the mount.
 fn forget_lost(daemon: &Daemon, info: &DaemonInfo) -> Vec<u64> {
-    let is_served = |image: u64| {
-        let mountpoint = if daemon.serves == Scope::All { format!("/{image}") } else { "/".to_owned() };
-        info.backend_collection.as_ref().is_none_or(|mounts| mounts.contains_key(&mountpoint))
-    };
+    let is_served =
+        |image| info.backend_collection.as_ref().is_none_or(|mounts| mounts.contains_key(&daemon.path_of(image)));
     daemon.lock().mounted.extract_if(|image, _| !is_served(*image)).map(|(image, _)| image).collect()
 }
 

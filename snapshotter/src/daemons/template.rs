@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_registry::BackendKind;
 use nydus_registry::Credential;
+use nydus_registry::input;
 use nydus_registry::registry::{Reference, host_of};
 use nydusd::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};
@@ -213,6 +214,10 @@ pub fn credential(template: &Template) -> Option<ResolvedCredential> {
 /// Writes a configuration file that only its owner can read.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
     let failed = |source| ConfigureError::Io { path: path.to_path_buf(), source };
+    // A remount needs no disk space then.
+    if input::read_text(path, input::MAX_CONFIG).is_ok_and(|present| present == text) {
+        return Ok(());
+    }
     let directory = path.parent().expect("the path has a parent");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
     // The rename is atomic: a kill leaves the old file or the new one.
@@ -262,6 +267,24 @@ mod tests {
             mirror["headers"]["X-Dragonfly-Registry"] = json!("https://reg.example:5000");
         }
         assert_eq!(config, expected);
+    }
+
+    #[test]
+    fn cache_limits_reach_both_dialects() {
+        let keys = json!({"quota": "1GiB", "keep_free": "10%", "min_free": "5%"});
+        let local = json!({"dir": "/blobs"});
+        let limits = nydus_registry::space::Limits::new(Some(1 << 30), "10%".parse().ok(), "5%".parse().ok()).ok();
+        for document in [
+            json!({"device": {"backend": {"type": "registry", "config": {}}, "cache": {"type": "blobcache", "config": keys}}}),
+            json!({"version": 2, "backend": {"type": "registry", "registry": {}}, "cache": {"type": "filecache", "filecache": keys}}),
+        ] {
+            let template = Template::parse(&document.to_string()).expect("a template");
+            assert_eq!(template.resolve().expect("valid").ignored, [""; 0]);
+            for template in [with_local_backend(&template, local.clone()).expect("valid"), template] {
+                let config = filled(&template.to_json(), &labels("reg.example/a:1", None), None).to_string();
+                assert_eq!(Template::parse(&config).expect("valid").extensions().cache_limits, limits, "{config}");
+            }
+        }
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not require a restart, so
 //! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::private;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
+use super::storage::{self, Storage};
 use crate::status::SnapshotError;
 
 /// How long to wait for another process, which may be exiting, to close the database.
@@ -21,7 +24,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 pub(super) struct Database {
     path: PathBuf,
     /// `None` after an I/O error.
-    open: RwLock<Option<redb::Database>>,
+    open: RwLock<Option<(redb::Database, File)>>,
 }
 
 impl Database {
@@ -31,13 +34,31 @@ impl Database {
 
     /// Runs `work` in a read transaction.
     pub(super) fn read<T>(&self, work: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| work(&db.begin_read()?))
+        self.with(|db, _| work(&db.begin_read()?))
     }
 
-    /// Runs `work` in a write transaction, and commits if it succeeds.
+    /// Runs `work` in a write transaction, and commits if it succeeds. Fails if the space for removals cannot be reserved.
     pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| {
+        self.transact(|error| Err(SnapshotError::io("reserving space for", &self.path)(error)), work)
+    }
+
+    /// Like [`Self::write`], but may use the reserved space. `work` must not add more than it removes.
+    pub(super) fn write_reserved<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+        let go_on = |error| {
+            tracing::debug!(%error, "using the reserved space of the snapshot database");
+            Ok(())
+        };
+        self.transact(go_on, work)
+    }
+
+    fn transact<T>(
+        &self,
+        unreserved: impl FnOnce(io::Error) -> Result<()>,
+        work: impl FnOnce(&WriteTransaction) -> Result<T>,
+    ) -> Result<T> {
+        self.with(|db, file| {
             let txn = db.begin_write()?;
+            storage::reserve(file).or_else(unreserved)?;
             // Dropping the transaction rolls it back.
             let result = work(&txn)?;
             txn.commit()?;
@@ -45,7 +66,7 @@ impl Database {
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
+    fn with<T>(&self, work: impl FnOnce(&redb::Database, &File) -> Result<T>) -> Result<T> {
         let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if guard.is_none() {
             drop(guard);
@@ -57,12 +78,12 @@ impl Database {
             drop(closed);
             guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let Some(db) = guard.as_ref() else {
+        let Some((db, file)) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
                 "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
-        let result = work(db);
+        let result = work(db, file);
         let failed = matches!(&result, Err(SnapshotError::Records(error))
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
         drop(guard);
@@ -73,15 +94,17 @@ impl Database {
     }
 }
 
-fn open(path: &Path) -> Result<redb::Database> {
+fn open(path: &Path) -> Result<(redb::Database, File)> {
     let started = Instant::now();
     // The labels in it contain pull secrets.
     private::tighten(path);
-    let created = private::options().write(true).create(true).truncate(false).open(path);
-    drop(created.map_err(SnapshotError::io("opening", path))?);
+    let file = || {
+        let opened = private::options().read(true).write(true).create(true).truncate(false).open(path);
+        opened.map_err(SnapshotError::io("opening", path))
+    };
     loop {
-        match redb::Database::create(path) {
-            Ok(db) => return Ok(db),
+        match redb::Builder::new().create_with_backend(Storage::new(file()?)?) {
+            Ok(db) => return Ok((db, file()?)),
             Err(redb::DatabaseError::DatabaseAlreadyOpen) if started.elapsed() < OPEN_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
             }

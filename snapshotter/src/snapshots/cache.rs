@@ -6,10 +6,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nydusd::cache::{self, CacheError};
 use tokio::task::AbortHandle;
@@ -23,6 +24,8 @@ use crate::usage::Usage;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
 const RECLAIM_RETRIES: u32 = 15;
+/// How long a listing is reused. A directory's modification time misses a second change within one clock tick.
+const LISTING_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A directory of cached blobs.
 #[derive(Debug)]
@@ -34,13 +37,27 @@ pub struct Cache {
     /// The unused blobs that a nydusd has open, and when that was first seen.
     open: Mutex<HashMap<String, Instant>>,
     retries: Mutex<Option<AbortHandle>>,
+    listing: Mutex<Option<Listing>>,
+}
+
+/// The files of each blob. containerd asks for the usage of all layers in a row.
+#[derive(Debug)]
+struct Listing {
+    taken: Instant,
+    /// The directory's modification time.
+    modified: Option<SystemTime>,
+    files: HashMap<String, Vec<PathBuf>>,
 }
 
 impl Cache {
     /// Manages `directory`, which is `exclusive` if no other program writes to it.
     pub fn new(directory: PathBuf, exclusive: bool) -> Self {
-        let (deleted, failed, open, retries) = Default::default();
-        Self { directory, exclusive, deleted, failed, open, retries }
+        let (deleted, failed, open, retries, listing) = Default::default();
+        Self { directory, exclusive, deleted, failed, open, retries, listing }
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
@@ -50,8 +67,19 @@ impl Cache {
 
     /// Returns the disk usage of one blob's files.
     pub fn usage(&self, blob: &str) -> Usage {
-        let files = self.blobs().into_iter().find(|files| files.blob == blob);
-        files.map_or_else(Usage::default, |files| Usage { size: files.bytes, inodes: files.files.len() as u64 })
+        let mut listing = self.listing.lock().unwrap_or_else(PoisonError::into_inner);
+        let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
+        listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
+        let listing = listing.get_or_insert_with(|| {
+            let files = self.blobs().into_iter().map(|files| (files.blob, files.files)).collect();
+            Listing { taken: Instant::now(), modified, files }
+        });
+        let mut usage = Usage::default();
+        // A file may have been deleted since it was listed.
+        for found in listing.files.get(blob).into_iter().flatten().filter_map(|path| path.symlink_metadata().ok()) {
+            usage += Usage { size: found.blocks() * 512, inodes: 1 };
+        }
+        usage
     }
 
     /// Returns the disk usage of all blobs, in bytes.
@@ -250,6 +278,27 @@ mod tests {
         lock.unlock().expect("unlocked");
         assert_eq!(cache.try_reclaim(&meta).expect("reclaimed"), None);
         assert_eq!(names(&dir), [format!("{}.blob.data", id('b'))]);
+    }
+
+    #[test]
+    fn usage_lists_unchanged_directory_once() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [a, b] = ['a', 'b'].map(|letter| format!("{}.blob.data", id(letter)));
+        touch(dir.path(), std::slice::from_ref(&a));
+        let cache = Cache::new(dir.path().to_owned(), true);
+        let small = cache.usage(&id('a'));
+        let stop_clock = |listing: &mut Listing| listing.taken += Duration::from_secs(3600);
+        cache.listing.lock().expect("not poisoned").iter_mut().for_each(stop_clock);
+
+        let (directory, modified) =
+            (fs::File::open(dir.path()).expect("opened"), dir.path().metadata().expect("there"));
+        fs::write(dir.path().join(a), vec![1; 100_000]).expect("written");
+        touch(dir.path(), &[b]);
+        directory.set_modified(modified.modified().expect("a time")).expect("set");
+        assert!(cache.usage(&id('a')).size > small.size, "sizes are current");
+        assert_eq!(cache.usage(&id('b')).inodes, 0, "it was listed again");
+        directory.set_modified(SystemTime::UNIX_EPOCH).expect("set");
+        assert_eq!(cache.usage(&id('b')).inodes, 1);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
+use nydus_registry::private::is_full;
 use nydusd::fuse::owners::Owners;
 
 use super::{Inner, Owner, Result};
@@ -91,7 +92,7 @@ impl Inner {
         }
     }
 
-    /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the new path.
+    /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the path to delete.
     fn move_to_trash(&self, id: u64) -> Result<PathBuf> {
         let top = self.layout.snapshot(id);
         let trash = self.layout.snapshots().join(format!("rm-{id}"));
@@ -100,6 +101,8 @@ impl Inner {
                 remove_tree(&trash)?;
                 fs::rename(&top, &trash).map_err(SnapshotError::io("removing", &top))?;
             }
+            // The new name may need a block. The ID of a recorded snapshot is never used again.
+            Err(error) if is_full(&error) => return Ok(top),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(SnapshotError::io("removing", &top)(error));
             }
@@ -140,11 +143,7 @@ impl Inner {
         if let Some(error) = failed {
             return Err(SnapshotError::io("reading", &snapshots)(error));
         }
-        for path in trash {
-            if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), error = error.full_text(), "cannot delete unused directory");
-            }
-        }
+        trash.iter().for_each(|path| remove_or_warn(path));
         Ok(())
     }
 }
@@ -194,6 +193,8 @@ fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
                         Ok(()) => found.push(trash),
                         // A concurrent removal renamed it first.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                        // The new name needs a block. Deleted at once, because the next snapshot may get this ID.
+                        Err(error) if is_full(&error) => remove_or_warn(&entry.path()),
                         Err(error) => return Err(error),
                     }
                 }
@@ -210,6 +211,12 @@ fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
 pub(super) fn make_directory(path: &Path, mode: u32) -> Result<()> {
     fs::create_dir(path).map_err(SnapshotError::io("creating", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(SnapshotError::io("setting the mode of", path))
+}
+
+fn remove_or_warn(path: &Path) {
+    if let Err(error) = remove_tree(path) {
+        tracing::warn!(path = %path.display(), error = error.full_text(), "cannot delete unused directory");
+    }
 }
 
 fn remove_tree(path: &Path) -> Result<()> {

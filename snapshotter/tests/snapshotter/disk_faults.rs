@@ -110,10 +110,10 @@ async fn read_only_disk_is_reported_and_recovers() {
 }
 
 /// Makes system calls of a process fail or stall until dropped.
-struct FaultInjection(Child);
+pub(crate) struct FaultInjection(Child);
 
 impl FaultInjection {
-    fn attach(pid: i32, calls: &str, fault: &str) -> Self {
+    pub(crate) fn attach(pid: i32, calls: &str, fault: &str) -> Self {
         let inject = format!("inject={calls}:{fault}");
         let mut strace = Command::new("strace");
         strace.args([

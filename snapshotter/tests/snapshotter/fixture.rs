@@ -33,7 +33,7 @@ pub(crate) struct Fixture {
 /// Returns a template that reads blobs from a directory.
 pub(crate) fn localfs_template(blobs: &Path) -> String {
     format!(
-        r#"{{"device":{{"backend":{{"type":"localfs","config":{{"dir":"{}"}}}},"cache":{{"type":"blobcache","config":{{}}}}}},"mode":"direct","digest_validate":false,"enable_xattr":true}}"#,
+        r#"{{"device":{{"backend":{{"type":"localfs","config":{{"dir":"{}"}}}},"cache":{{"type":"blobcache","config":{{"keep_free":"0%"}}}}}},"mode":"direct","digest_validate":false,"enable_xattr":true}}"#,
         blobs.display()
     )
 }

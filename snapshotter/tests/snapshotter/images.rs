@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use nydus_test_support::needs::{self, Need};
 use tonic::Code;
 
-async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
+pub(crate) async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
     let started = Instant::now();
     while !check() {
         assert!(started.elapsed() < limit, "{what}: not within {limit:?}");

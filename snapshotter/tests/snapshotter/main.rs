@@ -1,9 +1,11 @@
 //! Tests of the snapshotter's executable, as containerd, nerdctl and operators use it.
 mod bad_config;
+mod cache;
 mod conformance;
 mod disk_faults;
 mod failover;
 mod fixture;
+mod full_disk;
 mod golden;
 mod images;
 mod nerdctl;

@@ -48,7 +48,7 @@ impl Registry {
 
     fn template(&self) -> String {
         // Small requests, so that most of the image stays cold.
-        r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},"cache":{"type":"blobcache","config":{}}},
+        r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},"cache":{"type":"blobcache","config":{"keep_free":"0%"}}},
             "mode":"direct","digest_validate":false,"enable_xattr":true,"amplify_io":4096,"read_deadline":20}"#
             .to_owned()
     }

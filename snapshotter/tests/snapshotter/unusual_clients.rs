@@ -346,7 +346,7 @@ async fn registry_is_idle_until_first_read() {
         }
     });
     let template = r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},
-        "cache":{"type":"blobcache","config":{}}},"mode":"direct","read_deadline":5,"startup_prefetch":false}"#;
+        "cache":{"type":"blobcache","config":{"keep_free":"0%"}}},"mode":"direct","read_deadline":5,"startup_prefetch":false}"#;
     let mut fixture = Fixture::new(&nydusd, template, &[]).await;
     let reference = format!("{host}/team/golden:1");
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];

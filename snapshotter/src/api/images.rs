@@ -1,0 +1,86 @@
+//! `GET /api/v1/images`: the lazy images with their names, blobs and containers, for `nydusctl cache`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+
+use nydus_registry::space::Limits;
+use serde::Serialize;
+
+use super::system_api::Sources;
+use crate::daemons::bootstrap;
+use crate::labels::{self, Content};
+use crate::meta::{Kind, Record};
+use crate::repositories::Name;
+use crate::status::SnapshotError;
+
+const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-digest";
+
+#[derive(Debug, Serialize)]
+pub(super) struct Inventory {
+    root: PathBuf,
+    /// nydusd's cache directory.
+    cache: PathBuf,
+    limits: Limits,
+    images: Vec<Image>,
+}
+
+#[derive(Debug, Serialize)]
+struct Image {
+    /// The bootstrap snapshot.
+    id: u64,
+    names: BTreeSet<String>,
+    /// Of its indexes, manifests and configuration.
+    digests: BTreeSet<String>,
+    /// With the bootstrap's layer, which the mirror may have.
+    blobs: BTreeSet<String>,
+    /// Their snapshot keys.
+    containers: Vec<String>,
+}
+
+/// Lists the images. `names` has containerd's names by snapshot.
+pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -> Result<Inventory, SnapshotError> {
+    let Sources { meta, layout, .. } = sources;
+    let mut records: HashMap<String, Record> = meta.list()?.into_iter().collect();
+    records.retain(|_, record| record.kind == Kind::Committed && labels::content(&record.labels).is_image());
+    // Each eStargz layer has a bootstrap, but only the topmost is the image of a name.
+    let (mut covered, all_names) = (BTreeSet::new(), names.clone());
+    for record in records.values() {
+        let Some(below) = records.get(&record.parent) else { continue };
+        covered.insert(below.id);
+        if let Some((below, above)) = names.get_mut(&below.id).zip(all_names.get(&record.id)) {
+            below.retain(|name| !above.contains(name));
+        }
+    }
+    let mut records: Vec<Record> = records.into_values().collect();
+    records.sort_by_key(|record| record.id);
+    let containers = meta.containers(&records.iter().map(|record| record.id).collect::<Vec<_>>())?;
+
+    let mut images = Vec::new();
+    for (Record { id, labels, .. }, containers) in records.into_iter().zip(containers) {
+        let (known, instance) = (names.remove(&id).unwrap_or_default(), meta.instance(id)?);
+        if covered.contains(&id) && known.is_empty() && instance.is_none() {
+            continue;
+        }
+        let (mut names, mut digests) = (BTreeSet::new(), BTreeSet::from_iter(labels.get(MANIFEST_DIGEST).cloned()));
+        for Name { name, digest } in known {
+            digests.insert(digest);
+            // CRI also names each image by the digest of its configuration.
+            if name.starts_with("sha256:") { &mut digests } else { &mut names }.insert(name);
+        }
+        if names.is_empty() {
+            names.extend([labels::IMAGE_REF, labels::STARGZ_REF].iter().find_map(|key| labels.get(*key)).cloned());
+        }
+        let blobs = match instance {
+            Some(instance) => instance.blobs,
+            // An image with an unreadable bootstrap was never mounted, so it has nothing in the caches.
+            None => bootstrap::find(&layout.upper(id)).ok().and_then(|found| found.blobs),
+        };
+        let mut blobs = BTreeSet::from_iter(blobs.unwrap_or_default());
+        if labels::content(&labels) == Content::Bootstrap {
+            blobs.extend(labels.get(labels::LAYER_DIGEST).and_then(|id| id.strip_prefix("sha256:")).map(str::to_owned));
+        }
+        images.push(Image { id, names, digests, blobs, containers });
+    }
+    let (root, cache) = (layout.root().to_owned(), sources.cache.directory().to_owned());
+    Ok(Inventory { root, cache, limits: sources.daemons.cache_limits(), images })
+}

@@ -1,0 +1,150 @@
+//! Tells each nydusd the limits of its cache, and how many containers each image has: it evicts images without any first.
+//!
+//! One task for each daemon sends what differs from the database, so reports arrive in order and no call waits for them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nydus_registry::space::Limits;
+use nydusd::api::cache::{CacheChange, CacheReport};
+use nydusd::api::client::{Client, ClientError};
+
+use super::{Daemon, Daemons, Inner, Owner};
+use crate::status::SnapshotError;
+
+/// An image takes at most 35 bytes, and nydusd accepts 51,200.
+const IMAGES_PER_REQUEST: usize = 1000;
+/// First and longest delay after a failure.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// How long a scrape waits for nydusd. Prometheus waits 10 s by default.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a daemon knows, or is being sent.
+#[derive(Debug, Default)]
+pub(super) struct Reported {
+    limits: bool,
+    containers: HashMap<u64, u32>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error("{}", .0.full_text())]
+    Records(#[from] SnapshotError),
+    #[error(transparent)]
+    Call(#[from] ClientError),
+}
+
+impl Daemons {
+    /// Reports the new numbers of containers in the background.
+    pub(crate) fn containers_changed(&self) {
+        self.inner.unreported.send_replace(());
+    }
+
+    /// Returns the limits of the template.
+    pub(crate) fn cache_limits(&self) -> Limits {
+        self.inner.cache_limits()
+    }
+
+    /// Returns the cache counters of the daemons that respond, by name.
+    pub(crate) async fn cache_counters(&self) -> Vec<(String, CacheReport)> {
+        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(async |daemon| {
+            let report = Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT).cache().await;
+            let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
+            Some((daemon.name, report.ok()?))
+        });
+        futures::future::join_all(calls).await.into_iter().flatten().collect()
+    }
+}
+
+impl Inner {
+    fn cache_limits(&self) -> Limits {
+        self.template.extensions().cache_limits.unwrap_or_default()
+    }
+
+    /// Notes that a daemon serves an image, and reports its containers.
+    pub(super) fn set_mounted(&self, daemon: &Daemon, image: u64, owner: Owner) {
+        let mut state = daemon.lock();
+        state.mounted.insert(image, owner);
+        state.reported.containers.remove(&image);
+        self.unreported.send_replace(());
+    }
+
+    /// Reports everything again, to a new process.
+    pub(super) fn report_all(&self, daemon: &Daemon) {
+        daemon.lock().reported = Reported::default();
+        self.unreported.send_replace(());
+    }
+
+    /// Keeps a daemon up to date. Never returns.
+    pub(super) async fn keep_reporting(self: &Arc<Self>, daemon: &Daemon) {
+        let mut unreported = self.unreported.subscribe();
+        let (mut delay, mut warned) = (RETRY_DELAYS.0, false);
+        loop {
+            match self.report_changes(daemon).await {
+                Ok(()) => {
+                    (delay, warned) = (RETRY_DELAYS.0, false);
+                    unreported.changed().await.expect("`self` has the sender");
+                }
+                Err(error) => {
+                    daemon.lock().reported = Reported::default();
+                    // Shorter failures are part of every failover.
+                    if delay == RETRY_DELAYS.1 && daemon.alive() && !std::mem::replace(&mut warned, true) {
+                        tracing::warn!(daemon = daemon.name, %error, "cannot tell nydusd which images are in use; retrying");
+                    }
+                    tokio::select! {
+                        () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),
+                        _ = unreported.changed() => {}
+                    }
+                }
+            }
+        }
+    }
+
+    async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
+        let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
+        let count = move |inner: &Self| -> Result<Vec<(u64, u32)>, SnapshotError> {
+            let counts = inner.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
+            Ok(images.into_iter().zip(counts).collect())
+        };
+        let mut changed = self.blocking(count).await?;
+        // Noted before they are sent, so that a mount or a new process in the meantime has them sent again.
+        let limits = {
+            let super::State { mounted, reported, .. } = &mut *daemon.lock();
+            changed.retain(|(image, count)| reported.containers.insert(*image, *count) != Some(*count));
+            reported.containers.retain(|image, _| mounted.contains_key(image));
+            !std::mem::replace(&mut reported.limits, true)
+        };
+        let changed: Vec<_> = changed.into_iter().map(|(image, count)| (daemon.path_of(image), count)).collect();
+        for request in requests(limits.then(|| self.cache_limits()), &changed) {
+            match daemon.client().change_cache(&request).await {
+                // Upstream's nydusd and earlier releases do not evict.
+                Err(ClientError::Refused { status, .. }) if status == 404 => break,
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The limits come last, so that a lower quota evicts by the current numbers.
+fn requests(limits: Option<Limits>, containers: &[(String, u32)]) -> Vec<CacheChange> {
+    let parts = containers.chunks(IMAGES_PER_REQUEST);
+    let parts = parts.map(|part| CacheChange { limits: None, containers: part.iter().cloned().collect() });
+    parts.chain(limits.map(|limits| CacheChange { limits: Some(limits), ..CacheChange::default() })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_images_fit_the_body_limit() {
+        let containers: Vec<_> = (0..5000).map(|number| (format!("/{}", u64::MAX - number), u32::MAX)).collect();
+        let all = requests(Some(Limits::default()), &containers);
+        assert!(all.iter().all(|request| serde_json::to_vec(request).expect("JSON").len() <= 51_200));
+        assert_eq!(all.iter().map(|request| request.containers.len()).sum::<usize>(), 5000);
+        assert_eq!(all.last().and_then(|request| request.limits), Some(Limits::default()));
+        assert_eq!(requests(None, &[]), []);
+    }
+}

@@ -1,0 +1,118 @@
+//! What the snapshotter tells nydusd about its cache, and the metrics that it takes from there.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use nydus_registry::space::Limits;
+use nydusd::api::Client;
+use nydusd::api::cache::{CacheChange, Prune};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::fixture::{self, Fixture, mounted, none, signal};
+use crate::golden::{Golden, pull, ready};
+
+/// Waits until a daemon reports these limits, and these containers for its only image.
+async fn expect(client: &Client, limits: Limits, containers: u32) {
+    let started = Instant::now();
+    loop {
+        let report = client.cache().await;
+        let directory = report.as_ref().ok().and_then(|report| report.directories.first());
+        if directory.is_some_and(|directory| {
+            directory.limits == limits && directory.images.values().map(|image| image.containers).eq([Some(containers)])
+        }) {
+            return;
+        }
+        assert!(started.elapsed() < Duration::from_secs(60), "not {limits:?} and {containers}: {report:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn daemon_learns_containers_and_limits() {
+    for (mode, daemon, mountpoint) in [("shared", "shared", "/3"), ("dedicated", "image-3", "/")] {
+        let Some((mut fixture, golden)) = ready(&["--daemon-mode", mode]).await else { return };
+        let client = Client::new(fixture.root().join(format!("socket/{daemon}/api.sock")));
+        let image = pull(&mut fixture, &golden, "one").await;
+        if mode == "shared" {
+            expect(&client, Limits::NONE, 0).await;
+        }
+        fixture.prepare("key", &image, none()).await.expect("prepared");
+        expect(&client, Limits::NONE, 1).await;
+        fixture.commit("local", "key", none()).await.expect("committed");
+        expect(&client, Limits::NONE, 0).await;
+        fixture.prepare("c", "local", none()).await.expect("prepared");
+        fixture.view("v", &image).await.expect("viewed");
+        expect(&client, Limits::NONE, 2).await;
+
+        // A successor is told everything, whatever it inherits.
+        let wrong = CacheChange { limits: Some(Limits::default()), containers: [(mountpoint.to_owned(), 9)].into() };
+        client.change_cache(&wrong).await.expect("changed");
+        signal(fixture.nydusds()[0], Signal::SIGKILL);
+        expect(&client, Limits::NONE, 2).await;
+
+        // No call waits for a report.
+        let running = fixture.nydusds();
+        signal(running[0], Signal::SIGSTOP);
+        fixture.remove("v").await.expect("removed");
+        signal(running[0], Signal::SIGCONT);
+        expect(&client, Limits::NONE, 1).await;
+
+        let quota = Limits { quota: Some(1 << 30), ..Limits::NONE };
+        for (keys, limits) in [(r#""keep_free":"0%","quota":"1GiB""#, quota), ("", Limits::default())] {
+            fixture.kill();
+            client.change_cache(&CacheChange { limits: None, ..wrong.clone() }).await.expect("changed");
+            let template = golden.template().replace(r#""keep_free":"0%""#, keys);
+            fs::write(fixture.dir.path().join("template.json"), template).expect("written");
+            fixture.start().await;
+            expect(&client, limits, 1).await;
+        }
+        assert_eq!(fixture.nydusds(), running);
+    }
+}
+
+#[tokio::test]
+async fn metrics_show_evictions_and_quota() {
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
+    let template = golden.template().replace(r#""keep_free""#, r#""quota":"1GiB","keep_free""#);
+    let mut fixture = Fixture::unstarted(&nydusd, &template, &[]);
+    let system = fixture.dir.path().join("system.sock");
+    fixture.configure(&format!("[system]\nenable = true\naddress = {system:?}"));
+    fixture.start().await;
+    let image = pull(&mut fixture, &golden, "one").await;
+    golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
+    let client = Client::new(fixture.root().join("socket/shared/api.sock"));
+    assert!(client.prune_cache(&Prune::default()).await.expect("pruned").freed > 0);
+    let evicted = client.cache().await.expect("reported").directories[0].evicted_bytes;
+
+    let (mut stream, mut text) = (tokio::net::UnixStream::connect(system).await.expect("connected"), String::new());
+    stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n").await.expect("sent");
+    stream.read_to_string(&mut text).await.expect("read");
+    for sample in [
+        &format!("nydusd_cache_evicted_bytes_total{{daemon_id=\"shared\"}} {evicted}\n"),
+        "nydusd_cache_refetched_bytes_total{daemon_id=\"shared\"} ",
+        "nydusd_cache_uncached_bytes_total{daemon_id=\"shared\"} 0\n",
+        "nydusd_cache_quota_bytes 1073741824\n",
+    ] {
+        assert!(text.contains(sample), "{sample} is missing in {text}");
+    }
+}
+
+#[tokio::test]
+async fn removed_image_is_not_a_crash() {
+    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    fixture.prepare("c", &image, none()).await.expect("prepared");
+    fixture.remove("c").await.expect("removed");
+    // A slow stop, so that the supervisor looks at the daemon meanwhile.
+    let daemon = fixture.nydusds()[0];
+    signal(daemon, Signal::SIGSTOP);
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        signal(daemon, Signal::SIGCONT);
+    };
+    tokio::join!(fixture.remove(&image), resume).0.expect("removed");
+    fixture.cleanup().await.expect("cleaned up");
+    assert!(!fixture.log().contains("nydusd died"), "{}", fixture.log());
+}
