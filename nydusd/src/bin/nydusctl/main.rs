@@ -1,5 +1,6 @@
 //! `nydusctl`: queries and controls nydusd and nydus-p2p.
 
+mod cache;
 mod info;
 mod metrics;
 mod mount;
@@ -26,10 +27,10 @@ use nydusd::build;
 #[command(name = "nydusctl", version = build::VERSION, max_term_width = 120)]
 struct Cli {
     /// Path to the daemon's API socket
-    #[arg(short = 'S', long, value_name = "PATH")]
+    #[arg(short = 'S', long, global = true, value_name = "PATH")]
     sock: Option<PathBuf>,
 
-    /// Print JSON as the daemon sends it
+    /// Print JSON
     #[arg(short, long, global = true)]
     raw: bool,
 
@@ -51,6 +52,9 @@ enum Command {
     Profile(profile::Options),
     /// Trace what reads wait for while containers start
     Trace(trace::Options),
+    /// List, verify or prune the caches of nydusd and nydus-p2p
+    #[command(after_help = cache::AFTER_HELP)]
+    Cache(cache::Options),
     /// Inspect the P2P cluster, or delete a blob from it
     Swarm(swarm::Options),
     /// Replace the running nydusd without stopping containers
@@ -60,7 +64,7 @@ enum Command {
 }
 
 impl Cli {
-    /// Returns `--sock`, which all commands but `swarm` require.
+    /// Returns `--sock`, which all commands but `cache` and `swarm` require.
     fn socket(&self) -> Result<&Path, clap::Error> {
         let missing = "the following required arguments were not provided:\n  --sock <PATH>";
         self.sock.as_deref().ok_or_else(|| Cli::command().error(ErrorKind::MissingRequiredArgument, missing))
@@ -92,6 +96,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Mount(options) => mount::run(&client(), options).await,
         Command::Profile(options) => profile::run(&client(), options).await,
         Command::Trace(options) => print(&trace::run(&client(), &options, cli.raw).await?),
+        Command::Cache(options) => cache::run(options, cli.sock, cli.raw).await,
         Command::Swarm(options) => print(&swarm::run(&options, cli.raw).await?),
         Command::Upgrade(options) => upgrade::run(&client(), options).await,
         Command::Umount(options) => umount::run(&client(), options).await,
@@ -152,5 +157,13 @@ mod tests {
         let without = Cli::try_parse_from(["nydusctl", "info"]).unwrap();
         assert!(without.socket().is_err(), "the socket is required");
         Cli::try_parse_from(["nydusctl", "swarm", "status"]).unwrap();
+    }
+
+    #[test]
+    fn prune_needs_exactly_one_goal() {
+        let parses =
+            |rest: &str| Cli::try_parse_from(format!("nydusctl cache prune {rest}").split_whitespace()).is_ok();
+        assert_eq!(["nginx", "--unused --raw", "--to 1.5GiB --sock /s"].map(parses), [true; 3]);
+        assert_eq!(["", "nginx --unused", "--unused --to 0", "--to 20%"].map(parses), [false; 4]);
     }
 }

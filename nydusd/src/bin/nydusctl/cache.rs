@@ -1,0 +1,109 @@
+//! `nydusctl cache`: lists, verifies and prunes nydusd's cache and the mirror's.
+
+mod ls;
+mod places;
+mod prune;
+mod select;
+mod survey;
+mod terminal;
+mod verify;
+
+use std::path::PathBuf;
+
+use anyhow::bail;
+use clap::{ArgGroup, Args, Subcommand};
+use nydus_registry::space::Size;
+use serde_json::Value;
+
+use places::Places;
+use prune::Goal;
+use survey::{Severity, Survey};
+
+/// An id has at most 255 bytes, and nydusd accepts bodies of 51,200.
+const BLOBS_PER_REQUEST: usize = 190;
+
+pub(super) const AFTER_HELP: &str = "\
+The snapshotter, its daemons and the mirror are found through their configuration files. With --sock, only that nydusd is used, and the \
+mirror only if it is named.
+
+IMAGE is a name (nginx, nginx:1.27, registry.example/app:1), a digest of an image or blob or its first 6 digits or more, or an ID from \
+`cache ls`.
+
+Exit status: 0 on success; 1 if a daemon failed, data was corrupt or could not be checked, or data could not be freed; 2 for invalid \
+arguments.";
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    places: places::Flags,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show both caches by image, and their limits
+    #[command(visible_alias = "list", after_help = AFTER_HELP)]
+    Ls,
+    /// Compare cached data with its digests, and drop what is corrupt
+    #[command(after_help = AFTER_HELP)]
+    Verify {
+        /// Only this image [default: everything]
+        image: Option<String>,
+    },
+    /// Free disk space; what is read later is fetched again
+    #[command(group = ArgGroup::new("what").required(true), after_help = AFTER_HELP)]
+    Prune {
+        /// Evict this image, except blobs that other images with containers use
+        #[arg(group = "what")]
+        image: Option<String>,
+        /// Evict everything that no image with containers uses
+        #[arg(long, group = "what")]
+        unused: bool,
+        /// Shrink both caches together to SIZE, such as 10GiB; unused data goes first
+        #[arg(long, group = "what", value_name = "SIZE")]
+        to: Option<Size>,
+    },
+}
+
+/// The result of a subcommand.
+struct Outcome {
+    text: String,
+    json: Value,
+    /// Why the exit status is 1.
+    failure: Option<String>,
+}
+
+pub(super) async fn run(Options { places, command }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
+    let places = Places::find(places, sock)?;
+    let survey = Survey::take(&places).await;
+    for note in &survey.notes {
+        terminal::note(&format!("Note: {}", note.text));
+    }
+    if survey.caches.is_empty() && survey.images.is_empty() && survey.answered == 0 {
+        bail!("no cache found: name its place with --sock, --root or --mirror-dir");
+    }
+    let Outcome { text, mut json, failure } = match command {
+        Command::Ls => ls::run(&survey),
+        Command::Verify { image } => {
+            let selection = image.map(|image| select::select(&survey, &image)).transpose()?;
+            verify::run(&survey, selection.as_ref()).await
+        }
+        Command::Prune { image, to, .. } => {
+            let goal = match (image, to) {
+                (Some(image), _) => Goal::Image(select::select(&survey, &image)?),
+                (None, Some(Size(bytes))) => Goal::Size(bytes),
+                (None, None) => Goal::Unused,
+            };
+            prune::run(&survey, &goal).await
+        }
+    };
+    json["notes"] = survey.notes.iter().map(|note| note.text.as_str()).collect();
+    // A closed pipe must not hide the failure.
+    let printed = terminal::output(&if raw { terminal::json(&json) } else { text });
+    match failure {
+        Some(failure) => bail!(failure),
+        None if survey.lacks(Severity::Failed) => bail!("the result is incomplete: see the notes"),
+        None => printed,
+    }
+}

@@ -1,0 +1,142 @@
+//! `nydusctl cache ls`: both caches by image.
+
+use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
+
+use nydus_registry::space::{Limits, Size};
+use serde::Serialize;
+use serde_json::json;
+
+use super::Outcome;
+use super::survey::{Cache, Kind, Survey};
+use super::terminal::{count, table};
+
+/// The table has so many blobs of no image, the largest ones.
+const MAX_BLOB_ROWS: usize = 10;
+
+/// What the caches have of some blobs, in allocated bytes; `None` for a cache that was not found.
+#[derive(Debug, Serialize)]
+struct Cached {
+    nydusd: Option<u64>,
+    mirror: Option<u64>,
+    last_read: Option<u64>,
+}
+
+impl Cached {
+    fn of<'a>(survey: &Survey, blobs: impl IntoIterator<Item = &'a String> + Clone) -> Self {
+        let mut cached = Self { nydusd: None, mirror: None, last_read: None };
+        for cache in &survey.caches {
+            let used = if cache.kind == Kind::Nydusd { &mut cached.nydusd } else { &mut cached.mirror };
+            let used = used.get_or_insert(0);
+            for blob in blobs.clone().into_iter().filter_map(|id| cache.blobs.get(id)) {
+                *used += blob.used;
+                cached.last_read = cached.last_read.max(blob.last_read);
+            }
+        }
+        cached
+    }
+}
+
+pub(super) fn run(survey: &Survey) -> Outcome {
+    list(survey, UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+}
+
+fn list(survey: &Survey, now: u64) -> Outcome {
+    let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
+    let owned: BTreeSet<&String> = survey.images.iter().flat_map(|image| &image.blobs).collect();
+    let mut others: Vec<_> = all.difference(&owned).map(|id| (*id, Cached::of(survey, [*id]))).collect();
+    others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
+    let total = Cached::of(survey, all.iter().copied());
+
+    let row = |id: &str, name: &str, size: String, cached: &Cached, containers: String| {
+        let last_read = cached.last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+        [id.into(), name.into(), size, bytes(cached.nydusd), bytes(cached.mirror), last_read, containers]
+    };
+    let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, String::new());
+    let mut rows = vec![["ID", "IMAGE", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "CONTAINERS"].map(String::from)];
+    let mut images = Vec::new();
+    for image in &survey.images {
+        let (cached, mut names) = (Cached::of(survey, &image.blobs), image.names.iter());
+        let containers = image.containers.map_or_else(|| "?".into(), |containers| containers.to_string());
+        rows.push(row(&image.id, names.next().map_or("-", String::as_str), bytes(image.size), &cached, containers));
+        rows.extend(names.map(|name| ["", name, "", "", "", "", ""].map(String::from)));
+        images.push(json!({
+            "id": image.id, "names": image.names, "digests": image.digests, "size": image.size,
+            "nydusd": cached.nydusd, "mirror": cached.mirror, "last_read": cached.last_read,
+            "containers": image.containers, "snapshots": image.snapshots, "blobs": image.blobs,
+        }));
+    }
+    let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
+    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {id:.12} (no image)"), cached)));
+    if !rest.is_empty() {
+        let name = format!("{} (no image)", count(rest.len() as u64, "more blob"));
+        rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
+    }
+    let mut last = blobs_row("total (shared blobs once)", &total);
+    last[5].clear();
+    rows.push(last);
+
+    let mut caches = vec![["CACHE", "USED", "QUOTA", "KEEP FREE", "MIN FREE", "DISK FREE", "PATH"].map(String::from)];
+    caches.extend(survey.caches.iter().map(cache_row));
+    let blob = |(id, Cached { nydusd, mirror, last_read }): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});
+    let cache = |Cache { kind, path, used, limits, disk, .. }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
+    let json = json!({
+        "images": images,
+        "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
+        "total": total,
+        "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
+    });
+    Outcome { text: format!("{}\n\n{}", table(&rows, 2..), table(&caches, 1..6)), json, failure: None }
+}
+
+fn cache_row(Cache { kind, path, limits, disk, used, .. }: &Cache) -> [String; 7] {
+    let [quota, keep_free, min_free] = match limits {
+        Some(Limits { quota, keep_free, min_free }) => [
+            quota.map_or_else(|| "none".into(), |quota| Size(quota).to_string()),
+            keep_free.to_string(),
+            min_free.to_string(),
+        ],
+        None => ["?"; 3].map(String::from),
+    };
+    let free = match disk.size {
+        0 => "-".to_owned(),
+        size => format!("{} ({}%)", Size(disk.available), u128::from(disk.available) * 100 / u128::from(size)),
+    };
+    [kind.to_string(), Size(*used).to_string(), quota, keep_free, min_free, free, path.display().to_string()]
+}
+
+fn bytes(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "-".into(), |bytes| Size(bytes).to_string())
+}
+
+fn ago(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s ago"),
+        120..7200 => format!("{} min ago", seconds / 60),
+        7200..172_800 => format!("{} h ago", seconds / 3600),
+        _ => format!("{} days ago", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_blobs_count_once_in_totals() {
+        let listed = list(&Survey::example(&[("one:1 alias:1", "abc", 2), ("two:1", "cd", 0)]), 1300);
+        let expected = "\
+ID  IMAGE                         SIZE   NYDUSD   MIRROR  LAST READ  CONTAINERS
+1   one:1                            -  3.0 MiB  3.0 MiB  5 min ago           2
+    alias:1
+2   two:1                            -  2.0 MiB  2.0 MiB  5 min ago           0
+    blob eeeeeeeeeeee (no image)        1.0 MiB  1.0 MiB  5 min ago
+    total (shared blobs once)           5.0 MiB  5.0 MiB
+
+CACHE      USED  QUOTA  KEEP FREE  MIN FREE      DISK FREE  PATH
+nydusd  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /nydusd
+mirror  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /mirror";
+        assert_eq!(listed.text, expected);
+        assert_eq!(listed.json["total"]["mirror"], 5 << 20);
+    }
+}

@@ -1,0 +1,129 @@
+//! Where the snapshotter and the mirror are, from flags and their configuration files.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use nydus_registry::{input, text};
+use nydusd::config::Template;
+use serde_json::Value;
+
+const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";
+const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
+const SYSTEM_SOCKET: &str = "/run/containerd-nydus/system.sock";
+const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
+const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
+const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
+
+#[derive(Debug, Default, Args)]
+pub(super) struct Flags {
+    /// Configuration of the snapshotter [default: /etc/nydus/config.toml]
+    #[arg(long, global = true, value_name = "FILE")]
+    snapshotter_config: Option<PathBuf>,
+    /// Root directory of the snapshotter [default: `root` in its configuration]
+    #[arg(long, global = true, value_name = "DIR")]
+    root: Option<PathBuf>,
+    /// Configuration of nydus-p2p [default: /etc/nydus/nydus-p2p.toml]
+    #[arg(long, global = true, value_name = "FILE")]
+    mirror_config: Option<PathBuf>,
+    /// Data directory of nydus-p2p [default: `data_dir` in its configuration]
+    #[arg(long, global = true, value_name = "DIR")]
+    mirror_dir: Option<PathBuf>,
+    /// Leave the mirror's cache out
+    #[arg(long, global = true, conflicts_with_all = ["mirror_config", "mirror_dir"])]
+    no_mirror: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Places {
+    pub(super) daemons: Daemons,
+    /// The mirror's `data_dir`.
+    pub(super) mirror: Option<PathBuf>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Daemons {
+    /// The API socket of one nydusd.
+    Single(PathBuf),
+    Snapshotter {
+        root: PathBuf,
+        /// The system API, which leads to a root that was set by a flag.
+        system: Option<PathBuf>,
+        /// nydusd's cache directory, unless it is the default one below the root.
+        cache: Option<PathBuf>,
+    },
+}
+
+impl Places {
+    pub(super) fn find(flags: Flags, sock: Option<PathBuf>) -> anyhow::Result<Self> {
+        let Flags { snapshotter_config, root, mirror_config, mirror_dir, no_mirror } = flags;
+        let mirror = match mirror_dir {
+            Some(dir) => Some(dir),
+            None if no_mirror || (sock.is_some() && mirror_config.is_none()) => None,
+            None => Some(path(&load(mirror_config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into())),
+        };
+        let daemons = match (sock, root, snapshotter_config) {
+            (Some(sock), None, None) => Daemons::Single(sock),
+            (Some(_), ..) => anyhow::bail!("--sock names a single nydusd: omit it, or --root and --snapshotter-config"),
+            // The standard configuration may be that of another snapshotter.
+            (None, Some(root), None) => Daemons::Snapshotter { root, system: None, cache: None },
+            (None, root, file) => {
+                let is_standard = file.is_none();
+                let config = load(file, SNAPSHOTTER_CONFIG)?;
+                let has_api = root.is_none() && config["system"]["enable"] == true;
+                let template = path(&config["daemon"]["nydusd_config"]).or(is_standard.then(|| TEMPLATE.into()));
+                Daemons::Snapshotter {
+                    root: root.or_else(|| path(&config["root"])).unwrap_or_else(|| ROOT.into()),
+                    system: has_api.then(|| path(&config["system"]["address"]).unwrap_or_else(|| SYSTEM_SOCKET.into())),
+                    cache: path(&config["cache_manager"]["cache_dir"]).or_else(|| work_dir(&template?)),
+                }
+            }
+        };
+        Ok(Self { daemons, mirror })
+    }
+}
+
+/// Reads the file `named`, or else the `standard` one if that exists.
+fn load(named: Option<PathBuf>, standard: &str) -> anyhow::Result<Value> {
+    let file = named.as_deref().unwrap_or(Path::new(standard));
+    match input::read_text(file, input::MAX_CONFIG) {
+        Err(error) if error.kind() == ErrorKind::NotFound && named.is_none() => Ok(Value::Null),
+        read => text::from_toml(&read.with_context(|| format!("could not read {}", file.display()))?)
+            .with_context(|| format!("{} is not valid TOML", file.display())),
+    }
+}
+
+fn path(value: &Value) -> Option<PathBuf> {
+    value.as_str().filter(|text| !text.is_empty()).map(PathBuf::from)
+}
+
+/// An unreadable template is no error: a flag of the snapshotter may name another, and running daemons report their directory.
+fn work_dir(template: &Path) -> Option<PathBuf> {
+    Template::load(template).ok()?.work_dir().map(PathBuf::from).filter(|dir| dir.is_absolute())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configuration_files_move_the_places() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| {
+            std::fs::write(dir.path().join(name), text).unwrap();
+            Some(dir.path().join(name))
+        };
+        let snapshotter_config = file("s", "root = '/r'\n[system]\nenable = true\n[cache_manager]\ncache_dir = '/c'");
+        let flags = Flags { snapshotter_config, mirror_config: file("m", "data_dir = '/m'"), ..Flags::default() };
+        let daemons =
+            Daemons::Snapshotter { root: "/r".into(), system: Some(SYSTEM_SOCKET.into()), cache: Some("/c".into()) };
+        assert_eq!(Places::find(flags, None).unwrap(), Places { daemons, mirror: Some("/m".into()) });
+
+        let single = Places::find(Flags::default(), Some("/s".into())).unwrap();
+        assert_eq!(single, Places { daemons: Daemons::Single("/s".into()), mirror: None });
+        for mirror_config in [Some(dir.path().join("missing")), file("bad", "=")] {
+            assert!(Places::find(Flags { mirror_config, ..Flags::default() }, None).is_err());
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Asks the snapshotter, its daemons and the mirror what the caches hold. What one of them cannot tell becomes a note.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use hyper::{Method, StatusCode};
+use nydus_registry::control;
+use nydus_registry::space::{Disk, Limits};
+use nydusd::api::Client;
+use nydusd::api::cache::{BlobReport, DirectoryReport};
+use nydusd::api::client::ClientError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::places::{Daemons, Places};
+
+const MAX_CONCURRENT_CALLS: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pub(super) images: Vec<Image>,
+    /// nydusd's directories, then the mirror's.
+    pub(super) caches: Vec<Cache>,
+    pub(super) notes: Vec<Note>,
+    /// The number of programs that answered.
+    pub(super) answered: usize,
+    /// Whether an image with containers may be missing from `images`.
+    pub(super) hidden_images: bool,
+}
+
+#[derive(Debug, Default, Clone)]
+pub(super) struct Image {
+    /// Its bootstrap snapshot, or without a snapshotter its mountpoint.
+    pub(super) id: String,
+    pub(super) names: Vec<String>,
+    pub(super) digests: Vec<String>,
+    pub(super) blobs: BTreeSet<String>,
+    /// Plain bytes, if it is mounted.
+    pub(super) size: Option<u64>,
+    /// `None` if it is unknown.
+    pub(super) containers: Option<u32>,
+    /// The snapshot keys of its containers.
+    pub(super) snapshots: Vec<String>,
+}
+
+impl Image {
+    pub(super) fn is_in_use(&self) -> bool {
+        self.containers != Some(0)
+    }
+
+    /// Returns its first name and its id.
+    pub(super) fn title(&self) -> String {
+        self.names.first().map_or_else(|| format!("ID {}", self.id), |name| format!("{name} (ID {})", self.id))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kind {
+    Nydusd,
+    Mirror,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(if *self == Self::Nydusd { "nydusd" } else { "mirror" })
+    }
+}
+
+/// One cache directory.
+#[derive(Debug)]
+pub(super) struct Cache {
+    pub(super) kind: Kind,
+    pub(super) path: PathBuf,
+    pub(super) limits: Option<Limits>,
+    pub(super) disk: Disk,
+    pub(super) used: u64,
+    pub(super) blobs: BTreeMap<String, BlobReport>,
+    /// The programs that have reported it. If there is none, the directory was read directly.
+    pub(super) servers: Vec<Server>,
+}
+
+#[derive(Debug)]
+pub(super) struct Server {
+    /// Without a timeout: verifying takes as long as reading the whole cache.
+    pub(super) client: Client,
+    /// The blobs of its images.
+    pub(super) blobs: BTreeSet<String>,
+}
+
+impl Cache {
+    /// Whether a blob is the concern of the server with this index. The first also gets the blobs of no server.
+    pub(super) fn concerns(&self, server: usize, blob: &str) -> bool {
+        self.servers[server].blobs.contains(blob)
+            || (server == 0 && !self.servers.iter().any(|server| server.blobs.contains(blob)))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Note {
+    pub(super) text: String,
+    severity: Severity,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    Remark,
+    /// There is data that cannot be verified, because its program is stopped or old.
+    Unchecked,
+    Failed,
+}
+
+/// The snapshotter's response to `GET /api/v1/images`.
+#[derive(Deserialize)]
+struct Inventory {
+    root: PathBuf,
+    cache: PathBuf,
+    limits: Limits,
+    images: Vec<PulledImage>,
+}
+
+#[derive(Deserialize)]
+struct PulledImage {
+    id: u64,
+    names: Vec<String>,
+    digests: Vec<String>,
+    blobs: BTreeSet<String>,
+    containers: Vec<String>,
+}
+
+/// Why a program did not answer.
+enum Silence {
+    Stopped,
+    Old,
+    Failed(String),
+}
+
+impl From<ClientError> for Silence {
+    fn from(error: ClientError) -> Self {
+        match &error {
+            ClientError::Connect { source, .. } => match source.kind() {
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused => Self::Stopped,
+                ErrorKind::PermissionDenied => Self::Failed(format!("{error}; run this command as root")),
+                _ => Self::Failed(error.to_string()),
+            },
+            ClientError::Refused { status: StatusCode::NOT_FOUND, .. } => Self::Old,
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// Calls the snapshotter or the mirror.
+pub(super) async fn call<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    body: Option<serde_json::Value>,
+) -> Result<T, ClientError> {
+    let method = if body.is_some() { Method::POST } else { Method::GET };
+    let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
+    let response = client.raw(method.clone(), path, body).await?;
+    serde_json::from_value(response).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
+}
+
+impl Survey {
+    pub(super) async fn take(places: &Places) -> Self {
+        let mut survey = Self::default();
+        match &places.daemons {
+            Daemons::Single(socket) => survey.ask_daemons(vec![socket.clone()], true).await,
+            Daemons::Snapshotter { root, system, cache } => {
+                survey.ask_node(root, system.as_deref(), cache.as_deref()).await;
+            }
+        }
+        survey.images.sort_by_key(|image| (image.id.parse::<u64>().ok(), image.id.clone()));
+        if let Some(dir) = &places.mirror {
+            survey.ask_mirror(dir).await;
+        }
+        survey
+    }
+
+    /// Whether there is a note of at least this severity.
+    pub(super) fn lacks(&self, severity: Severity) -> bool {
+        self.notes.iter().any(|note| note.severity >= severity)
+    }
+
+    fn note(&mut self, severity: Severity, text: String) {
+        self.notes.push(Note { text, severity });
+    }
+
+    async fn ask_node(&mut self, root: &Path, system: Option<&Path>, cache: Option<&Path>) {
+        let ask = async |socket: &Path| call::<Inventory>(&Client::new(socket), "/api/v1/images", None).await;
+        let mut answer = ask(&root.join("socket/own.sock")).await;
+        if let (Err(_), Some(system)) = (&answer, system) {
+            answer = ask(system).await.or(answer);
+        }
+        let Inventory { root, cache, limits, images } = match answer {
+            Ok(inventory) => inventory,
+            Err(error) => {
+                let (at, effect) = (root.display(), "only mounted images are known, and not by their full names");
+                let (severity, text) = match error.into() {
+                    Silence::Stopped if !root.exists() => {
+                        (Severity::Remark, format!("no snapshotter at {at} (--root)"))
+                    }
+                    Silence::Stopped => (Severity::Remark, format!("the snapshotter of {at} is not running: {effect}")),
+                    Silence::Old => (Severity::Remark, format!("the snapshotter is an older release: {effect}")),
+                    Silence::Failed(why) => (Severity::Failed, format!("cannot query the snapshotter: {why}")),
+                };
+                self.note(severity, text);
+                self.ask_root(root).await;
+                return self.read_directory(cache.unwrap_or(&root.join("cache")), None);
+            }
+        };
+        self.answered += 1;
+        self.images.extend(images.into_iter().map(|PulledImage { id, names, digests, blobs, containers }| Image {
+            id: id.to_string(),
+            names,
+            digests,
+            blobs,
+            size: None,
+            containers: Some(containers.len() as u32),
+            snapshots: containers,
+        }));
+        self.ask_root(&root).await;
+        self.read_directory(&cache, Some(limits));
+        self.hidden_images = false;
+    }
+
+    async fn ask_root(&mut self, root: &Path) {
+        let directory = root.join("socket");
+        match std::fs::read_dir(&directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+            Ok(entries) => {
+                let sockets = entries.iter().map(|entry| entry.path().join("api.sock"));
+                self.ask_daemons(sockets.filter(|socket| socket.exists()).collect(), false).await;
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => {
+                self.hidden_images = true;
+                self.note(Severity::Failed, format!("cannot list the daemons in {}: {error}", directory.display()));
+            }
+        }
+    }
+
+    async fn ask_daemons(&mut self, mut sockets: Vec<PathBuf>, single: bool) {
+        sockets.sort();
+        let calls = futures::stream::iter(sockets).map(async |socket| (Client::new(&socket).cache().await, socket));
+        let mut answers = calls.buffered(MAX_CONCURRENT_CALLS);
+        while let Some((answer, socket)) = answers.next().await {
+            let at = socket.display();
+            let (severity, text) = match answer.map_err(Silence::from) {
+                Ok(report) => {
+                    self.answered += 1;
+                    report.directories.into_iter().for_each(|directory| self.add(&socket, single, directory));
+                    continue;
+                }
+                Err(Silence::Stopped) if single => (Severity::Failed, format!("no nydusd listens on {at}")),
+                // Its holder may be starting a successor.
+                Err(Silence::Stopped) => (Severity::Remark, format!("the nydusd of {at} is not running")),
+                Err(Silence::Old) => (
+                    Severity::Unchecked,
+                    format!("the nydusd of {at} cannot report, verify or prune its cache: upgrade it"),
+                ),
+                Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query nydusd: {why}")),
+            };
+            self.hidden_images = true;
+            self.note(severity, text);
+        }
+    }
+
+    /// Adds one daemon's view of a directory.
+    fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport) {
+        let DirectoryReport { path, limits, disk, used, blobs, images, .. } = directory;
+        let mut server = Server { client: Client::new(socket).with_timeout(Duration::MAX), blobs: BTreeSet::new() };
+        for (mountpoint, mounted) in images {
+            // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
+            let dedicated = || socket.parent()?.file_name()?.to_str()?.strip_prefix("image-");
+            let id = if single { &mountpoint } else { dedicated().unwrap_or(mountpoint.trim_start_matches('/')) };
+            let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
+                let (id, names, containers) = (id.to_owned(), vec![mounted.source], mounted.containers);
+                self.images.push(Image { id, names, containers, ..Image::default() });
+                self.images.len() - 1
+            });
+            self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
+            self.images[at].blobs.extend(mounted.blobs.keys().cloned());
+            server.blobs.extend(mounted.blobs.into_keys());
+        }
+        let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == path) else {
+            let (kind, limits, servers) = (Kind::Nydusd, Some(limits), vec![server]);
+            return self.caches.push(Cache { kind, path, limits, disk, used, blobs, servers });
+        };
+        for (id, blob) in blobs {
+            let known = cache.blobs.entry(id).or_insert_with(|| blob.clone());
+            known.last_read = known.last_read.max(blob.last_read);
+        }
+        cache.servers.push(server);
+    }
+
+    /// Adds a cache directory that no daemon has reported.
+    fn read_directory(&mut self, path: &Path, limits: Option<Limits>) {
+        let read = || -> anyhow::Result<Option<Cache>> {
+            let path = match path.canonicalize() {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                resolved => resolved?,
+            };
+            if self.caches.iter().any(|cache| cache.path.canonicalize().is_ok_and(|known| known == path)) {
+                return Ok(None);
+            }
+            let files = nydusd::cache::usage(&path)?.into_iter();
+            let blobs: BTreeMap<_, _> =
+                files.map(|files| (files.blob, BlobReport { used: files.bytes, last_read: None })).collect();
+            let (disk, used) = (Disk::of(&path)?, blobs.values().map(|blob| blob.used).sum());
+            Ok(Some(Cache { kind: Kind::Nydusd, path, limits, disk, used, blobs, servers: Vec::new() }))
+        };
+        match read() {
+            Ok(cache) => self.caches.extend(cache),
+            Err(error) => self.note(Severity::Failed, format!("cannot read {}: {error}", path.display())),
+        }
+    }
+
+    async fn ask_mirror(&mut self, dir: &Path) {
+        let (client, at) = (Client::new(dir.join(control::SOCKET)), dir.display());
+        let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
+            Ok(control::Cache { path, limits, disk, used, blobs }) => {
+                let report = |blob: control::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
+                let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
+                let servers = vec![Server { client: client.with_timeout(Duration::MAX), blobs: BTreeSet::new() }];
+                self.answered += 1;
+                let (kind, limits) = (Kind::Mirror, Some(limits));
+                return self.caches.push(Cache { kind, path, limits, disk, used, blobs, servers });
+            }
+            Err(Silence::Stopped) if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) => (
+                Severity::Unchecked,
+                format!("the mirror of {at} is not running, or is an older release: its cache is left out"),
+            ),
+            Err(Silence::Stopped) => (Severity::Remark, format!("no mirror at {at} (--mirror-dir)")),
+            Err(Silence::Old) => {
+                (Severity::Unchecked, format!("the mirror of {at} is an older release: its cache is left out"))
+            }
+            Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query the mirror: {why}")),
+        };
+        self.note(severity, text);
+    }
+}
+
+#[cfg(test)]
+impl Survey {
+    /// Returns images with a name, blobs and containers, and two caches that have 1 MiB of each of the blobs `a` to `e`.
+    pub(super) fn example(images: &[(&str, &str, u32)]) -> Self {
+        let images = images.iter().zip(1_u32..).map(|((name, blobs, containers), id)| Image {
+            id: id.to_string(),
+            names: name.split(' ').map(str::to_owned).collect(),
+            digests: vec![format!("sha256:{}", id.to_string().repeat(64))],
+            blobs: blobs.chars().map(|blob| blob.to_string().repeat(64)).collect(),
+            containers: Some(*containers),
+            ..Image::default()
+        });
+        let blob = |id: char| (id.to_string().repeat(64), BlobReport { used: 1 << 20, last_read: Some(1000) });
+        let caches = [Kind::Nydusd, Kind::Mirror].map(|kind| Cache {
+            kind,
+            path: format!("/{kind}").into(),
+            limits: Some(Limits::default()),
+            disk: Disk { size: 4 << 30, available: 1 << 30 },
+            used: 5 << 20,
+            blobs: ('a'..='e').map(blob).collect(),
+            servers: Vec::new(),
+        });
+        Self { images: images.collect(), caches: caches.into(), ..Self::default() }
+    }
+}
