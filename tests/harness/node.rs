@@ -47,6 +47,8 @@ pub struct Setup {
     pub image_service: bool,
     /// The mirror's quota in bytes, if not the default.
     pub mirror_quota: Option<u64>,
+    /// The quota of nydusd's cache in bytes.
+    pub cache_quota: Option<u64>,
     /// Environment of the mirror and the snapshotter; nydusd inherits it.
     pub environment: Vec<(String, String)>,
     /// Whether nydusd bypasses the node's mirror.
@@ -82,6 +84,7 @@ impl Setup {
             dedicated: false,
             image_service: false,
             mirror_quota: None,
+            cache_quota: None,
             environment: Vec::new(),
             direct: false,
             log_level: "debug",
@@ -366,7 +369,7 @@ fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value 
                 }],
                 "scheme": "http", "skip_verify": true, "timeout": 10, "connect_timeout": 10, "retry_limit": 2,
             }},
-            "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}},
+            "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
         },
         "mode": "direct", "digest_validate": false, "iostats_files": false, "enable_xattr": true,
         "fs_prefetch": {
@@ -374,6 +377,9 @@ fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value 
             "prefetch_all": setup.prefetch,
         },
     });
+    if let Some(bytes) = setup.cache_quota {
+        config["device"]["cache"]["config"]["quota"] = json!(bytes);
+    }
     if setup.direct {
         config["device"]["backend"]["config"]["mirrors"] = json!([]);
     }

@@ -1,5 +1,6 @@
 //! Running images with containerd, the snapshotter and nydusd.
 
+mod cache;
 mod containerd;
 mod estargz;
 mod golden;

@@ -26,7 +26,7 @@ impl Mounted {
         let config = serde_json::json!({
             "device": {
                 "backend": {"type": "localfs", "config": {"dir": blobs}},
-                "cache": {"type": "blobcache", "config": {"work_dir": cache}},
+                "cache": {"type": "blobcache", "config": {"work_dir": cache, "keep_free": "0%"}},
             },
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });

@@ -87,7 +87,7 @@ impl Stack {
             options.mirror = Some(host);
         }
         let template = json!({
-            "device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}},
+            "device": {"backend": backend, "cache": {"type": "blobcache", "config": {"keep_free": "0%"}}},
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });
         std::fs::write(dir.join("template.json"), template.to_string())?;

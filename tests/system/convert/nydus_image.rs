@@ -399,7 +399,7 @@ fn optimize_builds_prefetched_startup_blob() -> Result<()> {
         let config = serde_json::json!({
             "device": {
                 "backend": {"type": "localfs", "config": {"dir": image.blobs}},
-                "cache": {"type": "blobcache", "config": {"work_dir": cache}},
+                "cache": {"type": "blobcache", "config": {"work_dir": cache, "keep_free": "0%"}},
             },
             "mode": "direct", "enable_xattr": true, "fs_prefetch": {"enable": true, "prefetch_all": false, "threads_count": 1},
         });

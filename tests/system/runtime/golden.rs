@@ -216,7 +216,7 @@ async fn registry_mounts_match_manifests() -> Result<()> {
         let config = serde_json::json!({
             "device": {
                 "backend": {"type": "registry", "config": {"scheme": "http", "host": registry.host, "repo": "golden"}},
-                "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}},
+                "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
             },
             "mode": "direct", "digest_validate": true, "enable_xattr": true,
         });
@@ -268,7 +268,7 @@ async fn encrypted_images_are_readable() -> Result<()> {
         for (kind, backend) in backends {
             let dir = scratch.dir(&format!("{variant}-{kind}"))?;
             let config = serde_json::json!({
-                "device": {"backend": backend, "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}}},
+                "device": {"backend": backend, "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}}},
                 "mode": "direct", "enable_xattr": true,
             });
             let mounted = Mounted::start(&golden.join("bootstrap"), &config, &dir)?;

@@ -57,7 +57,7 @@ impl Fixture {
         config["mode"] = json!("direct");
         config["device"] = json!({
             "backend": {"type": "registry", "config": {"scheme": "http", "host": self.throttle.host, "repo": "app"}},
-            "cache": {"type": "blobcache", "config": {"work_dir": cache.dir}},
+            "cache": {"type": "blobcache", "config": {"work_dir": cache.dir, "keep_free": "0%"}},
         });
         Ok((Mounted::start(&image.bootstrap, &config, &dir)?, cache))
     }

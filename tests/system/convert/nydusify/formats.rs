@@ -46,7 +46,7 @@ async fn all_formats_have_same_files() -> Result<()> {
             let config = json!({
                 "device": {
                     "backend": {"type": "registry", "config": {"scheme": "http", "host": fixture.registry.host, "repo": name}},
-                    "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}},
+                    "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
                 },
                 "mode": "direct", "digest_validate": true, "enable_xattr": true,
             });
