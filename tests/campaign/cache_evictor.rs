@@ -33,11 +33,11 @@ pub(crate) struct CacheEvictor {
 }
 
 impl CacheEvictor {
-    /// Starts an idle evictor for a cache directory.
-    pub(crate) fn start(dir: &Path, seed: u64) -> Self {
+    /// Starts an idle evictor for a cache directory. Unless it `truncates`, [`Mode::Evict`] does nothing.
+    pub(crate) fn start(dir: &Path, seed: u64, truncates: bool) -> Self {
         let mode = Arc::new(Mutex::new(Mode::Idle));
         let (shared, own) = (Arc::clone(&mode), dir.to_owned());
-        let thread = std::thread::spawn(move || work(&own, &shared, Rng::new(seed)));
+        let thread = std::thread::spawn(move || work(&own, &shared, Rng::new(seed), truncates));
         Self { dir: dir.to_owned(), mode, thread: Some(thread) }
     }
 
@@ -65,7 +65,7 @@ impl Drop for CacheEvictor {
     }
 }
 
-fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng) {
+fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng, truncates: bool) {
     loop {
         {
             // Held during the work, so that a mode change waits for it.
@@ -75,7 +75,7 @@ fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng) {
                 Mode::Idle => {}
                 Mode::Evict => {
                     let files = data_files(dir);
-                    if !files.is_empty() {
+                    if truncates && !files.is_empty() {
                         let path: &PathBuf = rng.pick(&files);
                         truncate(path);
                     }

@@ -1,12 +1,13 @@
 //! `bin-campaign`: injects faults in a seeded random order while readers verify files.
 //!
 //! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An evictor keeps
-//! truncating the cache, so that they always need a source. The checker records the effect of each fault and reports violations.
+//! truncating the cache, so that they always need a source; with `--quota` nydusd's own eviction does that. The checker records the effect of each fault and reports violations.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "prints results")]
 
 mod cache_evictor;
 mod checker;
+mod disk_watch;
 mod faults;
 mod files;
 mod kinds;
@@ -27,6 +28,7 @@ use nydus_tests::needs::{CONTAINERD, Need, met};
 
 use crate::cache_evictor::Mode;
 use crate::checker::{Checker, LIMIT};
+use crate::disk_watch::DiskWatch;
 use crate::faults::ActiveFault;
 use crate::kinds::Kind;
 use crate::readers::Readers;
@@ -56,6 +58,9 @@ struct Cli {
     /// Use one nydusd per image
     #[arg(long)]
     dedicated: bool,
+    /// Give nydusd a quota of half the files, check both caches' size, and inject only faults that fail no read
+    #[arg(long)]
+    quota: bool,
     /// Scale the durations of faults and of the pauses between them, in percent
     #[arg(long, env = "SHOAL_CAMPAIGN_PACE", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pace: u32,
@@ -88,18 +93,22 @@ fn main() -> ExitCode {
 }
 
 async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
-    let Cli { only, dedicated, pace, .. } = cli;
+    let Cli { only, dedicated, quota, pace, .. } = cli;
     let time = Duration::from_secs(cli.seconds);
     ensure!(met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]), "a requirement is missing");
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
     // A dedicated nydusd cannot mount further images.
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
-    let kinds: Vec<Kind> = Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind)).collect();
+    // The filler would count as cache.
+    let fits_quota = |kind: &Kind| !*quota || !(kind.allows_errors() || *kind == Kind::CacheFull);
+    let kinds: Vec<Kind> =
+        Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind) && fits_quota(kind)).collect();
     ensure!(!kinds.is_empty(), "no fault's name contains any of {only:?}");
     std::fs::create_dir_all(logs).with_context(|| format!("making {}", logs.display()))?;
     let checker = Arc::new(Checker::open(logs, Duration::from_secs(cli.limit))?);
     tokio::spawn(stop_on_signal(Arc::clone(&checker)));
-    let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated).await?;
+    let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated, *quota).await?;
+    let watch = quota.then(|| DiskWatch::start(testbed.cache(), testbed.node.dir.join("p2p"), Arc::clone(&checker)));
     let readers = Readers::start(&testbed.shared, logs, seed)?;
     testbed.evictor.set_mode(Mode::Evict);
 
@@ -114,6 +123,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
             break;
         }
     }
+    let sizes = watch.map(|watch| format!("\n{}", watch.finish())).unwrap_or_default();
     drop(readers);
     testbed.evictor.set_mode(Mode::Idle);
     if outcome.is_ok() && !checker.has_failed() {
@@ -121,7 +131,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
         outcome = testbed.clean_up().await.context("removing the containers");
     }
     testbed.keep_logs(logs);
-    let table = checker.table();
+    let table = checker.table() + &sizes;
     println!("{table}");
     std::fs::write(logs.join("table.txt"), format!("seed {seed}\n{table}\n"))?;
     outcome?;

@@ -23,8 +23,8 @@ use crate::readers::{Paths, Shared};
 
 /// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it.
 pub(crate) const READ_DEADLINE: u64 = 20;
-/// Smaller than the image, so that some reads always reach the registry.
-const MIRROR_QUOTA: u64 = 16 << 20;
+/// Half of the files, so that some reads always reach the registry.
+pub(crate) const QUOTA: u64 = 16 << 20;
 pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 /// Short, so that clients keep returning to the registry for new store URLs.
 pub(crate) const URL_LIFETIME: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ pub(crate) struct Testbed {
 
 impl Testbed {
     /// Builds the image and starts all components.
-    pub(crate) async fn new(checker: Arc<Checker>, seed: u64, dedicated: bool) -> Result<Self> {
+    pub(crate) async fn new(checker: Arc<Checker>, seed: u64, dedicated: bool, has_quota: bool) -> Result<Self> {
         let work = tempfile::tempdir().context("creating a build directory")?;
         let (layers, files) = files::layers(work.path())?;
         let fixture = Fixture::new("campaign", &layers).await?;
@@ -60,14 +60,15 @@ impl Testbed {
             .context("mounting a disk for the cache")?;
         let setup = Setup {
             read_deadline: Some(READ_DEADLINE),
-            mirror_quota: Some(MIRROR_QUOTA),
+            mirror_quota: Some(QUOTA),
+            cache_quota: has_quota.then_some(QUOTA),
             dedicated,
             ..fixture.setup()
         };
         let node = Node::start(&dir, &setup)?;
         let cri = fixture.pull(&node).await?;
         let mut testbed = Self {
-            evictor: CacheEvictor::start(&cache, seed),
+            evictor: CacheEvictor::start(&cache, seed, !has_quota),
             shared: Arc::new(Shared { files, paths: Default::default(), checker, workers: Default::default() }),
             cri,
             container: None,

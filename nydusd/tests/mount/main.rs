@@ -3,6 +3,7 @@
 mod daemon;
 mod disk;
 mod disks;
+mod eviction;
 mod failover;
 mod fixture;
 mod identity;

@@ -13,6 +13,11 @@ fn nydusd_kills_are_invisible_to_readers() -> Result<()> {
 }
 
 #[test]
+fn quota_of_half_the_files_holds() -> Result<()> {
+    run_campaign(&["--quota", "--only", "killed,replaced", "--pace", "30", "--seconds", "60", "--limit", "120"])
+}
+
+#[test]
 #[ignore = "takes minutes: make test-all"]
 fn all_faults_keep_reads_correct() -> Result<()> {
     run_campaign(&[])

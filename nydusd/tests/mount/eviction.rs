@@ -1,0 +1,158 @@
+//! The cache's limits in a real daemon: its API, its sources, crashes and upgrades.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+use nydus_registry::space::Limits;
+use nydus_test_support::disk::Disk;
+use nydusd::api::Client;
+use nydusd::api::cache::{CacheChange, DirectoryReport, Prune, Verify};
+use nydusd::failover::HolderClient;
+use serde_json::{Value, json};
+
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::disk::drop_pages_below;
+use super::failover::{end, kill_and_wait, mount, start_with_holder};
+use super::fixture::file;
+use super::registry::{Behavior, TestRegistry};
+use super::{assert_tree, block_on};
+
+/// Less than half of the image.
+const QUOTA: u64 = 4 << 20;
+
+fn setup() -> (Sandbox, TestRegistry, Value) {
+    let (sandbox, registry) = (Sandbox::new(), TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve));
+    let config = sandbox.config(registry.backend());
+    (sandbox, registry, config)
+}
+
+fn with_quota(config: &Value) -> Value {
+    let mut config = config.clone();
+    config["device"]["cache"]["config"]["quota"] = json!("4MiB");
+    config
+}
+
+fn report(client: &Client) -> DirectoryReport {
+    block_on(client.cache()).unwrap().directories.remove(0)
+}
+
+fn data_bytes(sandbox: &Sandbox) -> u64 {
+    let files = std::fs::read_dir(sandbox.path("cache")).unwrap().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
+}
+
+fn check(root: &Path) {
+    drop_pages_below(root);
+    assert_tree(root);
+}
+
+fn stop(mut daemon: Daemon<'_>) {
+    daemon.signal(Signal::SIGTERM);
+    assert_eq!(daemon.wait().code(), Some(0));
+}
+
+#[test]
+fn limits_and_use_survive_failover() {
+    if !can_mount() {
+        return;
+    }
+    let (sandbox, mut registry, config) = setup();
+    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let client = first.client();
+    mount(&first, "/1", &config);
+    check(&sandbox.mnt().join("1"));
+    registry.stop();
+    let limits = Some(Limits { quota: Some(QUOTA), ..Limits::NONE });
+    block_on(client.change_cache(&CacheChange { limits, containers: [("/1".to_owned(), 1)].into() })).unwrap();
+    wait_for("the warning", || sandbox.log().contains("keeps blobs that it cannot evict"));
+    kill_and_wait(&holder);
+    let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
+    assert!(
+        pruned.freed == 0 && pruned.kept.values().any(|why| why.contains("could not fetch it again")),
+        "{pruned:?}"
+    );
+    check(&sandbox.mnt().join("1"));
+    registry.start();
+    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    check(&sandbox.mnt().join("1"));
+    let after = report(&client);
+    assert!(after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1), "{after:?}");
+    assert_eq!(sandbox.log().matches("images in use exceed the cache's quota").count(), 1);
+
+    registry.stop();
+    block_on(client.change_cache(&CacheChange { limits: None, containers: [("/1".to_owned(), 0)].into() })).unwrap();
+    let pruned = block_on(client.prune_cache(&Prune { unused: true, ..Prune::default() })).unwrap();
+    assert!(pruned.freed > 0 && data_bytes(&sandbox) < 64 << 10, "an unused image needs no source: {pruned:?}");
+    first.wait();
+    end(&sandbox, &holder);
+}
+
+#[test]
+fn crash_during_eviction_leaves_no_recorded_hole() {
+    if !can_mount() || !has_programs(&["strace", "mkfs.ext4", "python3"]) {
+        return;
+    }
+    let ((sandbox, _registry, config), bootstrap) = (setup(), file("v6-none", "bootstrap"));
+    let mut disk = Disk::mount(&sandbox.path("cache"), 64).unwrap();
+    // Before the erased records are synced, before the first hole, and after the last.
+    for call in ["fdatasync", "fallocate", "utimensat"] {
+        let daemon = sandbox.start_with(&bootstrap, &config);
+        check(&sandbox.mnt());
+        stop(daemon);
+        std::fs::write(sandbox.path("config.json"), with_quota(&config).to_string()).unwrap();
+        let mut strace = Command::new("strace");
+        strace.args(["-D", "-f", "-qqq", "-y", "-e", "trace=fdatasync,fallocate,utimensat", "-e"]);
+        strace
+            .arg(format!("inject={call}:signal=KILL"))
+            .arg("-o")
+            .arg(sandbox.path("calls"))
+            .arg(env!("CARGO_BIN_EXE_nydusd"));
+        let file = sandbox.path("config.json");
+        sandbox.spawn_as(strace, &["-B", bootstrap.to_str().unwrap(), "-C", file.to_str().unwrap()]).wait();
+        wait_for("the trace", || sandbox.calls(call) > 0);
+        let calls = std::fs::read_to_string(sandbox.path("calls")).unwrap();
+        assert!(
+            calls
+                .lines()
+                .find(|it| it.contains("/cache/"))
+                .is_some_and(|it| it.contains("fdatasync(") && it.contains(".chunk_map")),
+            "{calls}"
+        );
+        disk.cut_power().unwrap();
+        disk.start_again().unwrap();
+
+        let daemon = sandbox.start_with(&bootstrap, &config);
+        let found = block_on(daemon.client().verify_cache(&Verify::default())).unwrap();
+        assert!(found.values().all(|it| it.corrupt == 0 && it.chunks > 0) && !found.is_empty(), "{call}: {found:?}");
+        check(&sandbox.mnt());
+        stop(daemon);
+    }
+}
+
+#[test]
+#[ignore = "needs SHOAL_RELEASED, a nydusd of d2a6b1c: make test-all builds it"]
+fn released_cache_is_evicted_and_rolled_back() {
+    let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
+    if !can_mount() || !has_programs(&[&released]) {
+        return;
+    }
+    let ((sandbox, mut registry, config), bootstrap) = (setup(), file("v6-none", "bootstrap"));
+    // A kill leaves a second record of each chunk.
+    for is_killed in [true, false] {
+        let daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);
+        check(&sandbox.mnt());
+        if is_killed { drop(daemon) } else { stop(daemon) }
+    }
+    registry.stop();
+    let daemon = sandbox.start_with(&bootstrap, &with_quota(&config));
+    check(&sandbox.mnt());
+    registry.start();
+    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    stop(daemon);
+    let (_daemon, before) = (sandbox.start_as(Command::new(&released), &bootstrap, &config), registry.lengths().len());
+    check(&sandbox.mnt());
+    let fetched: usize = registry.lengths()[before..].iter().sum();
+    assert!((4 << 20..8 << 20).contains(&fetched), "what was kept is used: {fetched}");
+}
