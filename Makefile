@@ -14,7 +14,7 @@ help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
-	@echo 'make soak      the tests that need hours: large images, fuzzing, an hour of faults; a summary at the end (four hours)'
+	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
 	@echo 'make check     the quick look before a push: format, lints, documents'
 	@echo 'make build     release binaries in $(TARGET)/release'

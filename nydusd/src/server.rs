@@ -164,7 +164,7 @@ enum Call {
     Profile(Option<String>),
     Trace,
     SetTrace(bool),
-    Cache,
+    Cache { contents: bool },
     ChangeCache(CacheChange),
     PruneCache(Prune),
     VerifyCache(Verify),
@@ -209,7 +209,9 @@ impl Call {
             "/api/v1/profile" if get => without_body(Self::Profile(id())),
             "/api/v1/trace" if get => without_body(Self::Trace),
             "/api/v1/trace" if put => Ok(Self::SetTrace(parse_body::<TraceChange>(body)?.enable)),
-            "/api/v1/cache" if get => without_body(Self::Cache),
+            "/api/v1/cache" if get => {
+                without_body(Self::Cache { contents: query.get("contents").is_none_or(|it| it != "false") })
+            }
             "/api/v1/cache" if put => Ok(Self::ChangeCache(parse_body(body)?)),
             "/api/v1/cache/prune" if *method == Method::POST => Ok(Self::PruneCache(parse_body(body)?)),
             "/api/v1/cache/verify" if *method == Method::POST => Ok(Self::VerifyCache(parse_body(body)?)),
@@ -382,7 +384,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         },
         Call::Config(id) => metrics::config(&daemon, id.as_deref()),
         Call::SetConfig(id, values) => metrics::set_config(&daemon, id.as_deref(), &values),
-        Call::Cache => on_cache(move || daemon.cache_report()).await,
+        Call::Cache { contents } => on_cache(move || daemon.cache_report(contents)).await,
         Call::ChangeCache(change) => {
             let change = move |daemon: &Daemon| {
                 daemon.change_cache(&change);

@@ -13,7 +13,7 @@ use super::inventory::Inventory;
 use super::{evictor, file, peers};
 
 /// The contents of a cache directory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Contents {
     pub(crate) disk: Disk,
     pub(crate) used: u64,

@@ -131,15 +131,17 @@ impl Daemon {
         self.directories().values().for_each(|dir| dir.review());
     }
 
-    /// Blocks.
-    pub(crate) fn cache_report(&self) -> io::Result<CacheReport> {
+    /// Blocks. Without `contents` it has only limits and counters, and no directory is read.
+    pub(crate) fn cache_report(&self, contents: bool) -> io::Result<CacheReport> {
         let describe = |image: Arc<Instance>| {
             let blobs = image.blob_sizes().map(|(blob, size)| (blob.to_string(), size)).collect();
             let report = ImageReport { source: image.route().place(), containers: image.containers(), blobs };
             (image.mountpoint().to_owned(), report)
         };
         let report = |(path, dir): (PathBuf, Arc<CacheDir>)| {
-            let (contents, history) = (dir.contents().map_err(within(&path))?, dir.history());
+            let images = if contents { self.mounted(&dir).all() } else { Vec::new() };
+            let contents = if contents { dir.contents().map_err(within(&path))? } else { Default::default() };
+            let history = dir.history();
             let blob =
                 |(used, last_read): (u64, Option<u64>)| BlobReport { used, last_read: last_read.map(|at| at / 1000) };
             Ok(DirectoryReport {
@@ -151,7 +153,7 @@ impl Daemon {
                 refetched_bytes: history.refetched.get(),
                 uncached_bytes: history.uncached.get(),
                 blobs: contents.blobs.into_iter().map(|(id, files)| (id, blob(files))).collect(),
-                images: self.mounted(&dir).all().into_iter().map(describe).collect(),
+                images: images.into_iter().map(describe).collect(),
             })
         };
         Ok(CacheReport { directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()? })
