@@ -30,4 +30,4 @@ pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
 pub(crate) use state::{ChunkState, Event};
 pub use usage::{Usage, usage};
-pub(crate) use view::CachedBlob;
+pub(crate) use view::{CachedBlob, OpenFiles};

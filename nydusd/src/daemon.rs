@@ -28,6 +28,7 @@ use crate::reader::Store;
 
 mod mounts;
 mod reopen;
+mod sweeper;
 mod takeover;
 
 pub use takeover::Termination;
@@ -163,7 +164,7 @@ impl Daemon {
     /// Creates a daemon in state INIT.
     pub fn new(settings: Settings, runtime: Handle) -> Self {
         let state = State { reported: DaemonState::Init, session: None, ending: Ending::Stop };
-        Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             settings,
             runtime,
             namespace: Namespace::default(),
@@ -180,7 +181,9 @@ impl Daemon {
             takeover_socket: Mutex::default(),
             session_started: Notify::new(),
             ending: CancellationToken::new(),
-        }))
+        });
+        sweeper::start(Arc::downgrade(&inner));
+        Self(inner)
     }
 
     /// Mounts and serves: INIT to RUNNING.

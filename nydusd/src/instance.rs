@@ -1,33 +1,43 @@
 //! One mounted image: its bootstrap, its blob readers and its prefetch.
 //!
-//! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down.
+//! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down. An idle image keeps
+//! only a summary of it, and the next request that needs more loads it again.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Instant, SystemTime};
 
 use nydus_rafs::blob::section::SectionError;
-use nydus_rafs::{BlobId, Bootstrap, FormatError, Ino};
+use nydus_rafs::{BlobId, Bootstrap, ChunkTable, FormatError, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::CacheError;
+use crate::cache::{CacheDir, CacheError};
 use crate::config::{Config, ConfigError, Extensions};
 use crate::events::EventLog;
-use crate::fetch::{Counters, Table};
+use crate::fetch::Counters;
 use crate::metrics::FsCounters;
-use crate::prefetch::Image;
+use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{BlobReader, Options, Store};
 
-pub(crate) use saved::SavedSpec;
+use bootstrap::BootstrapFile;
+pub(crate) use loaded::Loaded;
+use residency::{Residency, Usage};
+pub(crate) use saved::{Progress, SavedSpec};
+pub(crate) use summary::Summary;
 
 mod attributes;
 mod bootstrap;
+mod loaded;
 mod paths;
+mod residency;
 mod saved;
+mod summary;
+mod timer;
 
 /// A failed mount. The messages begin like upstream's, which tools may match.
 #[derive(Debug, thiserror::Error)]
@@ -102,8 +112,8 @@ pub struct Spec {
 pub struct Instance {
     spec: Spec,
     extensions: Extensions,
-    bootstrap: Arc<Bootstrap<Vec<u8>>>,
-    blobs: Vec<Arc<BlobReader>>,
+    summary: Summary,
+    residency: Residency,
     route: Route,
     store: Store,
     counters: FsCounters,
@@ -111,10 +121,15 @@ pub struct Instance {
     mounted_at: SystemTime,
     owner: (u32, u32),
     stop: CancellationToken,
-    containers: Mutex<Option<u32>>,
-    /// These three are computed on first use.
+    progress: Mutex<Progress>,
+    /// The progress at the last call of [`Self::has_unsaved_progress`].
+    saved_progress: Mutex<Progress>,
+    /// Whether this process has begun to record the profile.
+    records: AtomicBool,
+    /// Keeps the image loaded once a reference into it was handed out.
+    pinned: OnceLock<Arc<Loaded>>,
+    /// These two are computed on first use.
     any_xattrs: OnceLock<bool>,
-    paths: OnceLock<paths::Paths>,
     saved_spec: OnceLock<Arc<RawValue>>,
 }
 
@@ -128,10 +143,29 @@ impl Instance {
         pools: Pools,
         renewal: Option<CredentialSource>,
     ) -> Result<Self, InstanceError> {
+        Self::open_from(spec, None, store, events, pools, renewal)
+    }
+
+    /// As [`Self::open`]. With the summary of a previous daemon, the bootstrap is read only when it is needed.
+    pub(crate) fn open_from(
+        spec: Spec,
+        summary: Option<Summary>,
+        store: &Store,
+        events: Arc<EventLog>,
+        pools: Pools,
+        renewal: Option<CredentialSource>,
+    ) -> Result<Self, InstanceError> {
         if let Some(wrong) = spec.prefetch_files.iter().flatten().find(|path| !path.starts_with('/')) {
             return Err(InstanceError::PrefetchPath(wrong.clone()));
         }
-        let bootstrap = bootstrap::load(&spec.source)?;
+        let (file, summary, bootstrap) = match summary {
+            Some(summary) => (BootstrapFile::inherit(&spec.source, summary.fingerprint)?, summary, None),
+            None => {
+                let (file, bootstrap) = BootstrapFile::read(&spec.source)?;
+                let summary = Summary::of(&bootstrap, file.fingerprint());
+                (file, summary, Some(bootstrap))
+            }
+        };
         let deadline = spec.config.request_deadline();
         let options = RouteOptions { deadline, pools, renewal, ..RouteOptions::default() };
         let route =
@@ -142,27 +176,25 @@ impl Instance {
             ..Options::default()
         };
         let store = store.image(reading, Arc::new(Counters::default()));
-        let mut blobs = Vec::new();
-        for (index, info) in (0u16..).zip(bootstrap.blobs()) {
-            let damaged = |source| InstanceError::Bootstrap { path: spec.source.clone(), source };
-            let known = bootstrap.chunks(index).map_err(damaged)?;
-            let table = Table::of(info, known, &spec.source, &store.context.dir, &route);
-            blobs.push(store.blob(info, table, route.clone())?);
-        }
+        let stop = CancellationToken::new();
+        let load = |bootstrap| Loaded::open(bootstrap, &spec.source, &store, &route, stop.child_token());
+        let residency = Residency::new(file, bootstrap.map(load).transpose()?);
         let rafs = &spec.config.rafs;
         Ok(Self {
             counters: FsCounters::new(rafs.iostats_files, rafs.access_pattern, rafs.latest_read_files),
-            bootstrap: Arc::new(bootstrap),
-            blobs,
+            summary,
+            residency,
             route,
             store,
             events,
             mounted_at: SystemTime::now(),
             owner: (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
-            stop: CancellationToken::new(),
-            containers: Mutex::default(),
+            stop,
+            progress: Mutex::default(),
+            saved_progress: Mutex::default(),
+            records: AtomicBool::new(false),
+            pinned: OnceLock::new(),
             any_xattrs: OnceLock::new(),
-            paths: OnceLock::new(),
             saved_spec: OnceLock::new(),
             extensions: Extensions::default(),
             spec,
@@ -184,17 +216,51 @@ impl Instance {
         self.extensions.small_inode_numbers
     }
 
+    /// Returns the bootstrap and the readers. Blocks while an idle image is loaded; a failure of that is logged.
+    pub(crate) fn load(&self) -> Result<Arc<Loaded>, InstanceError> {
+        self.residency.get(self.mountpoint(), |bootstrap| {
+            let runtime = &self.store.context.runtime;
+            let loaded = Loaded::open(bootstrap, &self.spec.source, &self.store, &self.route, self.stop.child_token())?;
+            loaded.prefetcher.follow_files(self.image(&loaded), runtime);
+            if self.progress().unread {
+                self.record(&loaded, runtime);
+            }
+            Ok(loaded)
+        })
+    }
+
+    /// Returns the bootstrap and the readers if they are in memory. Never blocks.
+    pub(crate) fn loaded(&self) -> Option<Arc<Loaded>> {
+        self.residency.peek()
+    }
+
+    /// Unloads the image if it is idle, and returns whether it did. To be called a few times a second.
+    pub(crate) fn sweep(&self, now: Instant) -> bool {
+        let fetched = self.store.counters().prefetch_bytes.get();
+        let usage = Usage { containers: self.containers(), fetched, is_dedicated: self.is_root() };
+        self.residency.sweep(self.mountpoint(), usage, now)
+    }
+
+    fn is_root(&self) -> bool {
+        self.mountpoint().trim_matches('/').is_empty()
+    }
+
+    /// Returns what is known without the bootstrap.
+    pub(crate) fn summary(&self) -> &Summary {
+        &self.summary
+    }
+
     /// Returns the parts that prefetch works on.
-    pub(crate) fn image(&self) -> Image {
+    pub(crate) fn image(&self, loaded: &Loaded) -> Image {
         Image {
-            bootstrap: self.bootstrap.clone(),
-            blobs: self.blobs.iter().map(|blob| blob.fetcher.clone()).collect(),
+            bootstrap: loaded.bootstrap.clone(),
+            blobs: loaded.fetchers().cloned().collect(),
             route: self.route.clone(),
             cache_dir: self.store.context.dir.path().map(Path::to_owned),
             config: self.spec.config.rafs.prefetch,
             startup_prefetch: self.extensions.startup_prefetch,
             files: self.spec.prefetch_files.clone(),
-            stop: self.stop.clone(),
+            stop: loaded.stop.clone(),
         }
     }
 
@@ -211,13 +277,94 @@ impl Instance {
         );
     }
 
+    /// Has the first start of a newly mounted image recorded, however late it comes.
     pub(crate) fn record_profile(&self, runtime: &Handle) {
-        self.store.prefetcher.record(&self.image(), runtime);
+        lock(&self.progress).unread = true;
+        if let Some(loaded) = self.loaded() {
+            self.record(&loaded, runtime);
+        }
+    }
+
+    fn record(&self, loaded: &Loaded, runtime: &Handle) {
+        if !self.records.swap(true, Ordering::Relaxed) {
+            loaded.prefetcher.record(&self.image(loaded), self.stop.clone(), runtime);
+        }
     }
 
     /// Starts prefetch in the background.
     pub fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
-        self.store.prefetcher.start(self.image(), runtime);
+        self.prefetch(Scope::Mount, runtime);
+    }
+
+    /// Loads the image and prefetches, in the background. A start is prefetched once for each load: its data may have been evicted.
+    fn prefetch(self: &Arc<Self>, scope: Scope, runtime: &Handle) {
+        let (instance, handle) = (self.clone(), runtime.clone());
+        let start = move |instance: &Arc<Self>, loaded: Arc<Loaded>| {
+            if loaded.prefetches.swap(true, Ordering::Relaxed) && scope == Scope::Start {
+                return;
+            }
+            loaded.prefetcher.follow_files(instance.image(&loaded), &handle);
+            let (stages, instance) =
+                (loaded.prefetcher.stages(instance.image(&loaded), scope), Arc::downgrade(instance));
+            handle.spawn(async move {
+                stages.await;
+                // `loaded` has kept the image in memory until here.
+                if let Some(instance) = instance.upgrade().filter(|_| !loaded.stop.is_cancelled()) {
+                    lock(&instance.progress).prefetched |= scope == Scope::Mount;
+                }
+            });
+        };
+        match self.loaded() {
+            Some(loaded) => start(self, loaded),
+            None => drop(runtime.spawn_blocking(move || instance.load().map(|loaded| start(&instance, loaded)))),
+        }
+    }
+
+    /// Returns the state that a successor continues from.
+    pub(crate) fn progress(&self) -> Progress {
+        let progress = *lock(&self.progress);
+        Progress { unread: progress.unread && self.store.counters().reads.get() == 0, ..progress }
+    }
+
+    /// Returns whether the progress has changed since the last call.
+    pub(crate) fn has_unsaved_progress(&self) -> bool {
+        let progress = self.progress();
+        std::mem::replace(&mut *lock(&self.saved_progress), progress) != progress
+    }
+
+    /// Sets the state that a previous daemon has saved.
+    pub(crate) fn inherit(&self, progress: Progress) {
+        // A start may have begun since the save, and its remainder would make a poor profile.
+        let unread = progress.unread && progress.containers.unwrap_or(0) == 0;
+        *lock(&self.progress) = Progress { unread, ..progress };
+        if progress.containers == Some(0) {
+            self.residency.close_file();
+        }
+    }
+
+    /// Continues the work of a previous daemon in the background. An idle image has none, but a root mount locks its cache files again.
+    pub(crate) fn resume(self: &Arc<Self>, runtime: &Handle) {
+        let Progress { containers, prefetched, .. } = self.progress();
+        if !prefetched {
+            self.prefetch(Scope::Mount, runtime);
+        } else if containers.unwrap_or(0) > 0 {
+            self.prefetch(Scope::Start, runtime);
+        } else if self.is_root() {
+            let instance = self.clone();
+            runtime.spawn_blocking(move || instance.load().map(drop));
+        }
+    }
+
+    /// Returns the hits and the waste of prefetch since the mount.
+    pub(crate) fn prefetch_metrics(&self) -> PrefetchMetrics {
+        self.residency.prefetch_metrics()
+    }
+
+    /// Returns the names of the blobs' files in the cache directory.
+    pub(crate) fn file_names(&self) -> impl Iterator<Item = String> {
+        let names =
+            |(index, (id, _))| self.residency.file_names(index).unwrap_or_else(|| CacheDir::file_names(id, None));
+        self.blob_sizes().enumerate().flat_map(names)
     }
 
     /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, is supported; other keys are logged.
@@ -256,54 +403,68 @@ impl Instance {
         if let Some(known) = self.saved_spec.get() {
             return Ok(known.clone());
         }
-        let made: Arc<RawValue> = serde_json::value::to_raw_value(&SavedSpec::of(&self.spec, self.extensions))?.into();
+        let saved = SavedSpec::of(&self.spec, self.extensions, &self.summary);
+        let made: Arc<RawValue> = serde_json::value::to_raw_value(&saved)?.into();
         Ok(self.saved_spec.get_or_init(|| made).clone())
     }
 
-    /// Returns the metadata.
+    /// Loads the image for good.
+    fn pin(&self) -> Option<&Loaded> {
+        let loaded = self.load().ok()?;
+        Some(self.pinned.get_or_init(|| loaded))
+    }
+
+    /// Returns the metadata, which then stays in memory. It is empty while the bootstrap of an idle image cannot be read again.
     pub fn bootstrap(&self) -> &Bootstrap<Vec<u8>> {
-        &self.bootstrap
+        static EMPTY: LazyLock<Bootstrap<Vec<u8>>> = LazyLock::new(|| {
+            let bytes = write::write::<ChunkTable>(&Tree::new(Stat::default()), &[], &[], &write::Options::default());
+            Bootstrap::open(bytes.expect("an empty tree is within all limits")).expect("it was just written")
+        });
+        self.pin().map_or_else(|| &*EMPTY, |loaded| &loaded.bootstrap)
     }
 
     /// Returns the root directory.
     pub fn root(&self) -> Ino {
-        self.bootstrap.root()
+        self.summary.root()
     }
 
-    /// Returns a path of an inode, from the root. The first call walks the tree.
+    /// Returns a path of an inode, from the root. The first call after a load walks the tree.
     pub(crate) fn path_of(&self, ino: Ino) -> Option<PathBuf> {
-        let paths = self.paths.get_or_init(|| {
-            paths::Paths::of(&self.bootstrap).unwrap_or_else(|error| {
-                tracing::warn!(mountpoint = self.mountpoint(), %error, "damaged bootstrap; file handles do not resolve");
-                paths::Paths::default()
-            })
-        });
-        paths.find(&self.bootstrap, ino)
+        self.load().ok()?.path_of(ino, self.mountpoint())
     }
 
-    /// Returns the blob with this index in the bootstrap.
+    /// Returns the blob with this index in the bootstrap. See [`Self::blobs`].
     pub fn blob(&self, index: u16) -> Option<&Arc<BlobReader>> {
-        self.blobs.get(usize::from(index))
+        self.blobs().get(usize::from(index))
     }
 
-    /// Returns the blobs.
+    /// Returns the blobs, which then stay open. There are none while the bootstrap of an idle image cannot be read again.
     pub fn blobs(&self) -> &[Arc<BlobReader>] {
-        &self.blobs
+        self.pin().map_or(&[], |loaded| &loaded.blobs)
     }
 
     /// Returns the id and the plain size of each blob.
     pub(crate) fn blob_sizes(&self) -> impl Iterator<Item = (&BlobId, u64)> {
-        self.bootstrap.blobs().iter().map(|blob| (&blob.id, blob.plain_size))
+        self.summary.blobs.iter().map(|blob| (&blob.id, blob.plain_size))
     }
 
     /// Returns the number of containers that use the image; `None` unless a snapshotter has reported it.
     pub(crate) fn containers(&self) -> Option<u32> {
-        *self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.progress).containers
     }
 
-    /// Records the number of containers that use the image. The caller saves the namespace.
-    pub(crate) fn set_containers(&self, containers: u32) {
-        *self.containers.lock().unwrap_or_else(PoisonError::into_inner) = Some(containers);
+    /// Records the number of containers that use the image; the first one loads it in the background. The caller saves the namespace.
+    pub(crate) fn set_containers(self: &Arc<Self>, containers: u32) {
+        let before = lock(&self.progress).containers.replace(containers);
+        if before.unwrap_or(0) == 0 && containers > 0 {
+            self.prefetch(Scope::Start, &self.store.context.runtime);
+        }
+    }
+
+    /// Takes over the number of containers from the instance that this one replaces.
+    pub(crate) fn succeed(&self, old: &Self) {
+        let containers = old.containers();
+        lock(&self.progress).containers = containers;
     }
 
     /// Returns the backend.
@@ -338,12 +499,13 @@ impl Instance {
 
     /// Returns whether extended attributes are shown.
     pub fn xattrs(&self) -> bool {
-        self.spec.config.rafs.enable_xattr || self.bootstrap.has_xattrs()
+        self.spec.config.rafs.enable_xattr || self.summary.has_xattrs
     }
 
-    /// Returns whether any inode may have extended attributes. The first call scans the image for up to about 30 ms.
+    /// Returns whether any inode may have extended attributes. The first call on a loaded image scans it for up to about 30 ms.
     pub fn any_xattrs(&self) -> bool {
-        *self.any_xattrs.get_or_init(|| attributes::any(&self.bootstrap))
+        let scan = |loaded: Arc<Loaded>| *self.any_xattrs.get_or_init(|| attributes::any(&loaded.bootstrap));
+        self.any_xattrs.get().copied().or_else(|| self.loaded().map(scan)).unwrap_or(true)
     }
 }
 
@@ -351,4 +513,8 @@ impl Drop for Instance {
     fn drop(&mut self) {
         self.stop.cancel();
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

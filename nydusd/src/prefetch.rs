@@ -28,14 +28,17 @@ use std::sync::{Arc, OnceLock};
 use nydus_rafs::Ino;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::cache::{CachedBlob, Event};
 use crate::fetch::Fetcher;
 use forecast::Forecast;
 pub(crate) use image::{BlobRange, Image};
+pub(crate) use metrics::History;
 pub use metrics::PrefetchMetrics;
 use readahead::{Miss, ReadAhead};
 use recorder::Recorder;
+pub(crate) use stages::Scope;
 
 /// All prefetch policy for one image. The reader reports to it, and it calls the image's fetchers.
 #[derive(Debug, Default)]
@@ -54,28 +57,36 @@ impl Prefetcher {
         Self { window_chunks, amplify, ..Self::default() }
     }
 
+    /// Returns the prefetcher for another load of the image. Only the recording goes on.
+    pub(crate) fn renewed(&self) -> Self {
+        Self { recorder: self.recorder.clone(), ..Self::new(self.window_chunks, self.amplify) }
+    }
+
     /// Creates the read-ahead state for one of the image's blobs.
     pub(crate) fn readahead(&self, blob: &Arc<Fetcher>) -> ReadAhead {
         ReadAhead::new(blob.clone(), self.window_chunks, self.amplify)
     }
 
-    /// Starts to record the profile of a newly mounted image.
-    pub(crate) fn record(&self, image: &Image, runtime: &Handle) {
+    /// Starts to record the profile of an image that was not read yet, until `unmounted` is cancelled at the latest.
+    pub(crate) fn record(&self, image: &Image, unmounted: CancellationToken, runtime: &Handle) {
         if let Some(profiles) = image.profiles() {
-            runtime.spawn(self.recorder.clone().record_into(profiles, image.route.place(), image.stop.clone()));
+            // The first read may come before the task runs.
+            self.recorder.begin();
+            runtime.spawn(self.recorder.clone().record_into(profiles, image.route.place(), unmounted));
         }
     }
 
-    /// Starts the background tasks, which run until the image's `stop` is cancelled at the latest.
-    pub(crate) fn start(&self, image: Image, runtime: &Handle) {
-        if image.cache_dir.is_none() {
-            return;
-        }
-        let (image, (sender, opened)) = (Arc::new(image), mpsc::channel(related::MAX_FILES));
-        runtime.spawn(stages::run(image.clone(), self.forecast.clone()));
+    /// Returns the work of the [`stages`], which ends when the image's `stop` is cancelled at the latest.
+    pub(crate) fn stages(&self, image: Image, scope: Scope) -> impl Future<Output = ()> + use<> {
+        stages::run(Arc::new(image), self.forecast.clone(), scope)
+    }
+
+    /// Starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is cancelled at the latest.
+    pub(crate) fn follow_files(&self, image: Image, runtime: &Handle) {
+        let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
-            let stop = image.stop.clone();
-            runtime.spawn(stop.run_until_cancelled_owned(related::run(image, self.forecast.clone(), opened)));
+            let (stop, forecast) = (image.stop.clone(), self.forecast.clone());
+            runtime.spawn(stop.run_until_cancelled_owned(related::run(Arc::new(image), forecast, opened)));
         }
     }
 

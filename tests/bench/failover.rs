@@ -1,6 +1,6 @@
 //! How long containers wait when nydusd is killed: with one image, and with twenty of ten thousand files each.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -37,49 +37,71 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     for images in IMAGES {
         let mut stalls = Series::default();
         for _ in 0..rounds {
-            stall(&scratch.dir(&format!("n{images}"))?, images, &bootstrap, &blobs, &mut stalls).await?;
+            let dir = scratch.dir(&format!("n{images}"))?;
+            let daemon = Daemon::start(&dir, &vec![bootstrap.clone(); images], &blobs).await?;
+            for _ in 0..KILLS {
+                stalls.push(daemon.kill()?);
+            }
+            daemon.stop().await?;
         }
         println!("{images:>2} images of {FILES} files  {stalls}");
     }
     Ok(())
 }
 
-/// Repeatedly kills a nydusd with `images` images, while sending it requests back to back.
-async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls: &mut Series) -> Result<()> {
-    let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
-    std::fs::create_dir_all(&mount)?;
-    let mut command = Command::new(bin("nydusd")?);
-    command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
-    let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-    nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
-    let config = json!({
-        "device": {"backend": {"type": "localfs", "config": {"dir": blobs}}, "cache": {"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}}},
-        "mode": "direct",
-    });
-    let request = MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string());
-    let client = Client::new(&socket);
-    for number in 0..images {
-        client.mount(&format!("/{number}"), &request).await?;
+/// A nydusd with a holder, and with images at `/0`, `/1` and so on.
+pub(crate) struct Daemon {
+    pub(crate) mount: PathBuf,
+    dir: PathBuf,
+    socket: PathBuf,
+    holder: HolderClient,
+    _first: Process,
+}
+
+impl Daemon {
+    pub(crate) async fn start(dir: &Path, bootstraps: &[PathBuf], blobs: &Path) -> Result<Self> {
+        let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
+        std::fs::create_dir_all(&mount)?;
+        let mut command = Command::new(bin("nydusd")?);
+        command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
+        let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
+        nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+        let backend = json!({"type": "localfs", "config": {"dir": blobs}});
+        let cache = json!({"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}});
+        let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
+        let client = Client::new(&socket);
+        for (number, bootstrap) in bootstraps.iter().enumerate() {
+            let request = MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string());
+            client.mount(&format!("/{number}"), &request).await?;
+        }
+        Ok(Self { mount, dir: dir.to_owned(), holder: HolderClient::of(&socket), socket, _first: nydusd })
     }
-    let holder = HolderClient::of(&socket);
-    for _ in 0..KILLS {
-        let old = holder.status()?.pid.context("nydusd runs")?;
+
+    pub(crate) fn pid(&self) -> Result<u32> {
+        Ok(self.holder.status()?.pid.context("nydusd runs")?.cast_unsigned())
+    }
+
+    /// Kills nydusd while sending it requests back to back, and returns the seconds that the longest took.
+    pub(crate) fn kill(&self) -> Result<f64> {
+        let old = self.pid()?.cast_signed();
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
         let (mut longest, begin) = (Duration::ZERO, Instant::now());
         // The kernel never answers statfs from its cache.
-        while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
+        while !self.holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
             let sent = Instant::now();
-            statvfs(&mount)?;
+            statvfs(&self.mount)?;
             longest = longest.max(sent.elapsed());
-            ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", dir.display());
+            ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", self.dir.display());
         }
-        stalls.push(longest.as_secs_f64());
+        Ok(longest.as_secs_f64())
     }
-    let last = holder.status()?.pid.context("nydusd runs")?;
-    kill(Pid::from_raw(last), Signal::SIGTERM)?;
-    while holder.status().is_ok() || socket.exists() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+
+    pub(crate) async fn stop(self) -> Result<()> {
+        kill(Pid::from_raw(self.pid()?.cast_signed()), Signal::SIGTERM)?;
+        while self.holder.status().is_ok() || self.socket.exists() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        kill_all_below(&self.dir);
+        Ok(())
     }
-    kill_all_below(dir);
-    Ok(())
 }

@@ -1,10 +1,10 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], and the documented [`limits`].
+//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,limits`: the parts to run.
+//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -20,6 +20,7 @@ mod crowds;
 mod failover;
 mod fixture;
 mod idle;
+mod idle_images;
 mod limits;
 mod reboot;
 mod series;
@@ -65,8 +66,8 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 9] =
-        ["starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "limits"];
+    const PARTS: [&str; 10] =
+        ["starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "idle", "limits"];
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
@@ -85,11 +86,16 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"failover") {
         failover::run(fixture::rounds()?).await?;
     }
+    if parts.contains(&"idle") {
+        idle_images::run(fixture::rounds()?).await?;
+    }
     if parts.contains(&"limits") {
         limits::run(fixture::rounds()?).await?;
     }
-    let parts: Vec<&str> =
-        parts.into_iter().filter(|part| !["swarm", "crowds", "reboot", "failover", "limits"].contains(part)).collect();
+    let parts: Vec<&str> = parts
+        .into_iter()
+        .filter(|part| !["swarm", "crowds", "reboot", "failover", "idle", "limits"].contains(part))
+        .collect();
     if parts.is_empty() {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use nydus_rafs::{Chunk, Verified};
 
 use super::blob::{BlobCache, Stored};
 use super::claim::{Claim, ClaimResult, DemandSignal};
-use super::file::CacheFile;
+use super::file::{self, CacheFile};
 use super::layout::Layout;
 use super::pin::Pin;
 use super::ranges;
@@ -22,7 +22,28 @@ pub(crate) struct CachedBlob {
     pub(crate) layout: Arc<Layout>,
 }
 
+/// Keeps the cache files of a blob open and locked, without a chunk table.
+#[derive(Debug)]
+pub(crate) struct OpenFiles(Arc<BlobCache>);
+
+impl OpenFiles {
+    /// Returns whether they are a numbered copy, which is deleted when it is closed.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.0.file().is_some_and(|file| !file.is_first())
+    }
+
+    /// Returns the names of the data file and the chunk map.
+    pub(crate) fn names(&self) -> Option<Vec<String>> {
+        let data = std::path::Path::new(self.0.file()?.path().file_name()?);
+        Some([data, &file::map_path(data)].map(|name| name.to_string_lossy().into_owned()).into())
+    }
+}
+
 impl CachedBlob {
+    pub(crate) fn open_files(&self) -> OpenFiles {
+        OpenFiles(self.cache.clone())
+    }
+
     /// Returns the data file; `None` if the blob is read through memory.
     pub(crate) fn file(&self) -> Option<&File> {
         self.cache.file().map(CacheFile::data)

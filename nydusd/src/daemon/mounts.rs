@@ -11,7 +11,7 @@ use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
 use crate::config::{self, CacheKind, Config, Extensions};
 use crate::fuse::namespace::{TreeError, components};
-use crate::instance::{Instance, InstanceError, Spec};
+use crate::instance::{Instance, InstanceError, Spec, Summary};
 use crate::reader::Store;
 
 impl Daemon {
@@ -51,10 +51,6 @@ impl Daemon {
         let instance = self.open(spec, extensions)?;
         let old = self.0.namespace.replace(instance.clone())?;
         old.stop();
-        if let Some(containers) = old.containers() {
-            instance.set_containers(containers);
-            self.0.namespace.save();
-        }
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
@@ -77,12 +73,12 @@ impl Daemon {
     pub(super) fn open(&self, spec: Spec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
-        Ok(Arc::new(self.open_in(spec, &store)?.with(extensions)))
+        Ok(Arc::new(self.open_in(spec, None, &store)?.with(extensions)))
     }
 
-    pub(super) fn open_in(&self, spec: Spec, store: &Store) -> Result<Instance, DaemonError> {
+    pub(super) fn open_in(&self, spec: Spec, summary: Option<Summary>, store: &Store) -> Result<Instance, DaemonError> {
         let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
-        let instance = Instance::open(spec, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
+        let instance = Instance::open_from(spec, summary, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
         lock(&self.0.certificates).save(&instance.spec().config);
         Ok(instance)
     }

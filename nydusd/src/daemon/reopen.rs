@@ -147,14 +147,20 @@ impl Daemon {
             return Ok(false);
         }
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
-        instance.start_prefetch(&self.0.runtime);
+        instance.resume(&self.0.runtime);
         old.instance.replace(instance).inspect(|replaced| replaced.stop());
         Ok(!complete)
     }
 
     /// Opens an image, without its cache directory or CA files if necessary. Also returns whether it is complete.
     fn open_best_effort(&self, image: &Image) -> anyhow::Result<(Arc<Instance>, bool)> {
-        let (spec, extensions) = image.saved_spec()?.spec()?;
+        let mut saved = image.saved_spec()?;
+        let summary = saved.summary.take();
+        let (spec, extensions) = saved.spec()?;
+        let inherited = |instance: Instance| {
+            instance.inherit(image.progress);
+            Arc::new(instance.with(extensions))
+        };
         let mountpoint = &spec.mountpoint;
         let mut complete = true;
         let store = self.store(&spec.config).unwrap_or_else(|error| {
@@ -162,8 +168,8 @@ impl Daemon {
             complete = false;
             Store::without_files(!spec.config.cache.skip_verification, self.0.runtime.clone())
         });
-        let error = match self.open_in(spec.clone(), &store) {
-            Ok(instance) => return Ok((Arc::new(instance.with(extensions)), complete)),
+        let error = match self.open_in(spec.clone(), summary.clone(), &store) {
+            Ok(instance) => return Ok((inherited(instance), complete)),
             Err(DaemonError::Instance(error))
                 if matches!(*error, InstanceError::Backend(_)) && !ca_files(&spec.config).is_empty() =>
             {
@@ -182,6 +188,6 @@ impl Daemon {
             };
             registry.ca_cert_files = registry.ca_cert_files.iter().filter_map(copy).collect();
         }
-        Ok((Arc::new(self.open_in(substitute, &store)?.with(extensions).described_as(spec)), complete))
+        Ok((inherited(self.open_in(substitute, summary, &store)?.described_as(spec)), complete))
     }
 }

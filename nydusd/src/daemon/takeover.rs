@@ -86,7 +86,7 @@ impl Daemon {
         self.0.link.get_or_init(|| link);
         tracing::info!(images, requests = left, "took over the mounts of the previous nydusd");
         for instance in self.0.namespace.all() {
-            instance.start_prefetch(&self.0.runtime);
+            instance.resume(&self.0.runtime);
         }
         if let Err(error) = self.retry_in_background(reopened) {
             tracing::error!(%error, "cannot retry the images that were not reopened");

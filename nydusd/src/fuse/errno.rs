@@ -6,6 +6,7 @@ use nix::errno::Errno;
 use nydus_rafs::FormatError;
 
 use crate::fetch::ReadError;
+use crate::instance::InstanceError;
 
 /// A failed FUSE request.
 #[derive(Debug, thiserror::Error)]
@@ -59,10 +60,20 @@ impl FsError {
         Self::Reply(io::Error::other("the image could not be reopened after failover"))
     }
 
+    /// The error for an idle image that could not be loaded again.
+    pub(crate) fn unloaded(error: InstanceError) -> Self {
+        Self::Reply(io::Error::other(error))
+    }
+
     /// Returns whether the error was already logged at its origin, with more detail.
     pub(crate) fn is_logged(&self) -> bool {
-        let Self::Read(error) = self else { return false };
-        matches!(error, ReadError::Corrupt { .. } | ReadError::Unavailable { .. } | ReadError::TableSource { .. })
+        match self {
+            Self::Read(ReadError::Corrupt { .. } | ReadError::Unavailable { .. } | ReadError::TableSource { .. }) => {
+                true
+            }
+            Self::Reply(error) => error.get_ref().is_some_and(|cause| cause.is::<InstanceError>()),
+            _ => false,
+        }
     }
 
     /// Returns the error number.

@@ -3,7 +3,7 @@
 //! Images are immutable, so the kernel may cache all replies about them indefinitely, including negative lookups. Pseudo directories change
 //! with each mount: only the entries of mounted images are cached, and they are invalidated at unmount.
 
-use std::ffi::{CStr, OsStr};
+use std::ffi::{CStr, OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use fuse_backend_rs::abi::fuse_abi::{CreateIn, FsOptions, OpenOptions, SetattrVa
 use fuse_backend_rs::api::filesystem::{
     Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader,
 };
-use nydus_rafs::Ino;
+use nydus_rafs::{Attr, Ino};
 use tokio::runtime::Handle;
 
 use super::errno::{FsError, UNKNOWN_IOCTL, of_attribute};
@@ -23,7 +23,7 @@ use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
 pub use super::namespace::Mode;
 use super::namespace::{ImageRef, Namespace, Node, Table};
 use super::owners;
-use crate::instance::Instance;
+use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
 use crate::sys::reply::empty_statvfs;
 
@@ -68,7 +68,7 @@ impl Filesystem {
     }
 
     fn entry(&self, instance: ImageRef<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
-        let attr = instance.bootstrap().attr(ino)?;
+        let attr = attr(&instance, ino)?;
         Ok(Entry {
             inode: NodeId::new(mount, ino).0,
             generation: instance.identity.generation.into(),
@@ -101,6 +101,11 @@ impl Filesystem {
         if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
     }
 
+    /// Returns whether a request for `node` may have to wait for its image to be loaded.
+    pub(super) fn is_unloaded(&self, node: NodeId) -> bool {
+        matches!(self.namespace.table().node(node), Some(Node::Image(_, instance, _)) if instance.loaded().is_none())
+    }
+
     /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
     /// file. A shared mount returns `shared` instead.
     fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
@@ -110,6 +115,20 @@ impl Filesystem {
             (false, Mode::Shared) => Err(shared),
         }
     }
+}
+
+fn load(instance: &Instance) -> Result<Arc<Loaded>, FsError> {
+    instance.load().map_err(FsError::unloaded)
+}
+
+/// Returns the attributes of an inode. Those of the root, which monitors poll, neither load an image nor keep it loaded.
+fn attr(instance: &Instance, ino: Ino) -> Result<Attr, FsError> {
+    instance.summary().attr(ino).map_or_else(|| Ok(load(instance)?.bootstrap.attr(ino)?), Ok)
+}
+
+/// Returns the extended attributes of an inode. The kernel asks for those of the root to check permissions.
+fn xattrs(instance: &Instance, ino: Ino) -> Result<Vec<(OsString, Vec<u8>)>, FsError> {
+    if instance.summary().lacks_xattrs(ino) { Ok(Vec::new()) } else { Ok(load(instance)?.bootstrap.xattrs(ino)?) }
 }
 
 impl FileSystem for Filesystem {
@@ -147,7 +166,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Lookup,
             parent,
-            |instance, mount, dir| match instance.bootstrap().lookup(dir, name)? {
+            |instance, mount, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
                 Some(ino) => self.entry(instance, mount, ino),
                 // Node 0 is a negative entry.
                 None => Ok(Entry { entry_timeout: FOREVER, ..Entry::default() }),
@@ -173,7 +192,7 @@ impl FileSystem for Filesystem {
             Op::Getattr,
             node,
             |instance, mount, ino| {
-                let attr = instance.bootstrap().attr(ino)?;
+                let attr = attr(&instance, ino)?;
                 // An image at `/` appears as node 1, and may be replaced.
                 let timeout = if node == ROOT.0 && self.mode == Mode::Shared { Duration::ZERO } else { FOREVER };
                 Ok((stat_of(instance, NodeId::new(mount, ino), &attr), timeout))
@@ -190,7 +209,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Readlink,
             node,
-            |instance, _, ino| Ok(instance.bootstrap().readlink(ino)?.as_encoded_bytes().to_vec()),
+            |instance, _, ino| Ok(load(&instance)?.bootstrap.readlink(ino)?.as_encoded_bytes().to_vec()),
             |_, _| Err(FsError::NoEntry),
         )
     }
@@ -228,7 +247,7 @@ impl FileSystem for Filesystem {
             Op::Statfs,
             node,
             |instance, _, _| {
-                stats.f_files = instance.bootstrap().inode_count();
+                stats.f_files = instance.summary().inodes;
                 Ok(())
             },
             |_, _| Ok(()),
@@ -245,7 +264,7 @@ impl FileSystem for Filesystem {
                 if self.mode == Mode::Single && !instance.any_xattrs() {
                     return Err(FsError::NotSupported);
                 }
-                let attributes = instance.bootstrap().xattrs(ino)?;
+                let attributes = xattrs(&instance, ino)?;
                 let found = attributes.into_iter().find(|(key, _)| key.as_bytes() == name.to_bytes());
                 let (_, value) = found.ok_or(FsError::NoAttribute)?;
                 let value = match instance.owners {
@@ -274,7 +293,7 @@ impl FileSystem for Filesystem {
                 }
                 self.require_xattrs(&instance, FsError::NotSupported)?;
                 let mut names = Vec::new();
-                for (name, _) in instance.bootstrap().xattrs(ino)? {
+                for (name, _) in xattrs(&instance, ino)? {
                     names.extend_from_slice(name.as_bytes());
                     names.push(0);
                 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::identity::{EMPTY_DIRECTORY, Identity};
 use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
@@ -77,8 +76,8 @@ pub(crate) struct Pseudo {
 pub(crate) struct Table {
     nodes: HashMap<u64, Pseudo>,
     mounts: HashMap<MountIndex, Arc<Instance>>,
-    /// The saved specs of images that could not be reopened after failover.
-    lost: HashMap<MountIndex, Arc<RawValue>>,
+    /// The images that could not be reopened after failover.
+    lost: HashMap<MountIndex, saved::Image>,
     views: HashMap<MountIndex, View>,
     /// For mounts and views. An inherited one may have none.
     identities: HashMap<MountIndex, Identity>,
@@ -385,6 +384,7 @@ impl Namespace {
         self.change(|table| {
             let node = table.find(&path).ok_or(TreeError::Missing)?;
             let index = table.nodes.get(&node).and_then(|pseudo| pseudo.mount).ok_or(TreeError::Missing)?;
+            instance.succeed(table.mounts.get(&index).ok_or(TreeError::Missing)?);
             Ok((table.mounts.insert(index, instance).ok_or(TreeError::Missing)?, Vec::new()))
         })
     }
@@ -395,6 +395,7 @@ impl Namespace {
             if !table.is_served_by(mount, old) {
                 return Err(TreeError::Missing);
             }
+            old.inspect(|old| instance.succeed(old));
             table.lost.remove(&mount);
             Ok((table.mounts.insert(mount, instance), Vec::new()))
         });

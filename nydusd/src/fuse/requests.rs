@@ -35,6 +35,9 @@ const BASE_SLOTS: usize = 1024;
 /// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
 const MAX_SLOTS: usize = (1 << 17) - 1;
 
+/// The slots that keep their memory when they are free: threads come and go under a light load too.
+const RESIDENT_SLOTS: usize = 32;
+
 /// The versions of the failover state: the slots and the documents.
 pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
 /// See [`LAYOUT_1`].
@@ -131,7 +134,11 @@ impl Requests {
         let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT { MAX_SLOTS } else { BASE_SLOTS };
         let free = Free { recycled: unused.map(Reverse).collect(), next: highest + 1, limit };
         memory.word(0, header::HIGHEST).store(highest as u64, Release);
-        discard(&memory, highest.max(BASE_SLOTS) + 1..MAX_SLOTS + 1)?;
+        let mut from = 1;
+        for end in open.iter().copied().chain([MAX_SLOTS + 1]) {
+            discard(&memory, from..end)?;
+            from = end + 1;
+        }
         open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
         let requests = Arc::new(Self::with(memory, free));
         let open = open.into_iter().map(|block| {
@@ -294,7 +301,7 @@ impl Observer {
             let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
             if waits { now.saturating_sub(since.saturating_add(deadline)) } else { 0 }
         };
-        if deadline == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
+        if deadline == 0 { 0 } else { self.0.allocated(1..BASE_SLOTS + 1).into_iter().map(late).max().unwrap_or(0) }
     }
 }
 
@@ -328,8 +335,11 @@ impl SharedSlot {
 
 impl Drop for SharedSlot {
     fn drop(&mut self) {
-        if self.block > BASE_SLOTS
-            && let Err(error) = discard(&self.requests.memory, self.block..self.block + 1)
+        let memory = &self.requests.memory;
+        // A successor that fails to start leaves its requests to the next.
+        if self.block > RESIDENT_SLOTS
+            && !is_pending(memory, self.block)
+            && let Err(error) = discard(memory, self.block..self.block + 1)
         {
             tracing::debug!(%error, "cannot free the memory of a request slot");
         }
@@ -338,13 +348,18 @@ impl Drop for SharedSlot {
     }
 }
 
+fn is_pending(memory: &Shared, block: usize) -> bool {
+    let unique = memory.unique(block).load(Acquire);
+    unique != 0 && unique != memory.word(block, word::ANSWERED).load(Acquire)
+}
+
 /// Processes a dead server's requests that take no reply; returns the blocks of the others, in order.
 fn scan_pending(memory: &Shared) -> Vec<usize> {
     let highest = usize::try_from(memory.word(0, header::HIGHEST).load(Acquire)).unwrap_or(MAX_SLOTS);
     let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
-    for block in 1..=highest.clamp(BASE_SLOTS, MAX_SLOTS) {
-        let unique = memory.unique(block).load(Acquire);
-        if unique != 0 && unique != memory.word(block, word::ANSWERED).load(Acquire) {
+    for block in memory.allocated(1..highest.clamp(BASE_SLOTS, MAX_SLOTS) + 1) {
+        if is_pending(memory, block) {
+            let unique = memory.unique(block).load(Acquire);
             memory.copy(block, &mut request);
             let opcode = u32::from_ne_bytes([request[4], request[5], request[6], request[7]]);
             if takes_no_reply(opcode) {
@@ -430,6 +445,21 @@ mod tests {
         slots[1..2998].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
         observer.narrow(&device).unwrap();
         assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
+    }
+
+    #[test]
+    fn free_slots_take_no_memory() {
+        let requests = Arc::new(Requests::new().unwrap());
+        let allocated = || requests.memory.allocated(1..MAX_SLOTS + 1);
+        let slots = fill(&requests, 2000);
+        slots[..1999].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
+        drop(slots);
+        requests.raise_deadline(1);
+        Observer::new(requests.file().try_clone().unwrap()).unwrap().overdue();
+        // Where pages are larger than slots, neighbours share them.
+        assert!(allocated().len() < 100, "{} slots", allocated().len());
+        assert_eq!(inherited(&requests), [(2000, 4000, false)]);
+        assert!(allocated().len() <= RESIDENT_SLOTS, "{} slots", allocated().len());
     }
 
     #[test]

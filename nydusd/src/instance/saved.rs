@@ -6,7 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::Spec;
+use super::{Spec, Summary};
 use crate::config::{self, ConfigError, Extensions};
 
 /// A serializable [`Spec`]. Contains the configuration's secrets.
@@ -19,16 +19,31 @@ pub(crate) struct SavedSpec {
     prefetch_files: Option<Vec<String>>,
     #[serde(default)]
     extensions: Extensions,
+    /// Without it, as from an earlier release, the successor reads the bootstrap at once.
+    #[serde(default)]
+    pub(crate) summary: Option<Summary>,
+}
+
+/// The part of a mount's state that changes. The default is right for a mount of an earlier release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Progress {
+    pub(super) containers: Option<u32>,
+    /// The prefetch that follows the mount has ended.
+    pub(super) prefetched: bool,
+    /// The first start is still to come, and is to be recorded.
+    pub(super) unread: bool,
 }
 
 impl SavedSpec {
-    pub(super) fn of(spec: &Spec, extensions: Extensions) -> Self {
+    pub(super) fn of(spec: &Spec, extensions: Extensions, summary: &Summary) -> Self {
         Self {
             mountpoint: spec.mountpoint.clone(),
             source: spec.source.as_os_str().as_bytes().to_vec(),
             config: spec.config.document(),
             prefetch_files: spec.prefetch_files.clone(),
             extensions,
+            summary: Some(summary.clone()),
         }
     }
 

@@ -48,6 +48,10 @@ impl Recorder {
         self.on.load(Ordering::Relaxed)
     }
 
+    pub(super) fn begin(&self) {
+        self.on.store(true, Ordering::Relaxed);
+    }
+
     pub(super) fn note(&self, chunks: &[Chunk]) {
         if !self.is_on() {
             return;
@@ -93,7 +97,7 @@ impl Recorder {
 
     /// Records until the start is over. If the future is dropped, call [`Recorder::end`].
     pub(crate) async fn record(&self) -> Run {
-        self.on.store(true, Ordering::Relaxed);
+        self.begin();
         self.began.notified().await;
         while !self.log().is_over(Instant::now()) {
             tokio::time::sleep(IDLE_TIMEOUT / 5).await;

@@ -30,9 +30,9 @@ use crate::fetch::ReadError;
 use fetcher::{RelatedFetcher, Relation, peek};
 use index::{Index, Package};
 
-/// Files of one mount that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
+/// Files of one load that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
 pub(super) const MAX_FILES: usize = 4096;
-/// Stored bytes that are fetched for one mount.
+/// Stored bytes that are fetched for one load of an image.
 const BUDGET: u64 = 128 << 20;
 /// The index is dropped after this time without work.
 const IDLE: Duration = Duration::from_secs(10);

@@ -20,9 +20,21 @@ use crate::fetch::{ChunkRef, Fetcher};
 /// Delays the prefetch table while the profile predicts every read: its bytes would only compete with the start.
 const TABLE_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>) {
+/// The occasion of a prefetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// All stages.
+    Mount,
+    /// Stages 1 to 3, for the first container of an image that was idle.
+    Start,
+}
+
+pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope) {
+    if image.cache_dir.is_none() {
+        return;
+    }
     let (stop, config) = (image.stop.clone(), image.config);
-    let rest = stop.run_until_cancelled(prefetch_startup(&image, &forecast)).await;
+    let rest = stop.run_until_cancelled(prefetch_startup(&image, &forecast, scope)).await;
     // Bulk prefetch may take hours, and does not need the bootstrap.
     drop(image);
     match rest {
@@ -33,7 +45,11 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>) {
 }
 
 /// Runs stages 1 to 3, and returns the ranges of stage 4.
-async fn prefetch_startup(image: &Arc<Image>, forecast: &Forecast) -> Result<Vec<BlobRange>, FormatError> {
+async fn prefetch_startup(
+    image: &Arc<Image>,
+    forecast: &Forecast,
+    scope: Scope,
+) -> Result<Vec<BlobRange>, FormatError> {
     let (config, streams) = (image.config, image.prefetches_startup() && image.blobs.iter().any(is_incomplete));
     if !streams && !config.enable {
         return Ok(Vec::new());
@@ -57,6 +73,9 @@ async fn prefetch_startup(image: &Arc<Image>, forecast: &Forecast) -> Result<Vec
         let ranks = image.compute(move |image| file_list::ranks(image, &named)).await?;
         stages.stream(ranks.into(), config.bandwidth_limit).await;
         stages.warm_up(&[]);
+    }
+    if scope == Scope::Start {
+        return Ok(Vec::new());
     }
     let named = named().await?;
     image.compute(move |image| bulk_list::of(image, &named)).await

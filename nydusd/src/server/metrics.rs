@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde_json::json;
 
 use super::{ApiError, Reply};
-use crate::api::types::{BackendMetrics, CacheMetrics, PrefetchMetrics};
+use crate::api::types::{BackendMetrics, CacheMetrics};
 use crate::daemon::Daemon;
 use crate::instance::Instance;
 
@@ -56,13 +56,14 @@ pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
 pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "Profile", id)?;
     let failed = |error: String| ApiError::internal(format!("Profile({error:?})"));
-    let listed = tokio::task::spawn_blocking(move || instance.image().profiled_files()).await;
+    let list = move || anyhow::Ok(instance.image(&*instance.load()?).profiled_files()?);
+    let listed = tokio::task::spawn_blocking(list).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
     Reply::json(&files)
 }
 
 pub(super) fn prefetch(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
-    Reply::json(&PrefetchMetrics::of(&mounted_at(daemon, "PrefetchMetrics", id)?.image().blobs))
+    Reply::json(&mounted_at(daemon, "PrefetchMetrics", id)?.prefetch_metrics())
 }
 
 pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
@@ -94,10 +95,9 @@ pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError
     let store = instance.store();
     let counters = store.counters();
     let (began, ended) = (counters.prefetch_began.get(), counters.prefetch_ended.get());
-    let blobs = instance.blobs();
     let prefetch = instance.spec().config.rafs.prefetch;
     Reply::json(&CacheMetrics {
-        underlying_files: blobs.iter().flat_map(|blob| blob.file_names()).collect(),
+        underlying_files: instance.file_names().collect(),
         store_path: store.dir().to_string_lossy().into_owned(),
         partial_hits: counters.partial_hits.get(),
         whole_hits: counters.whole_hits.get(),
@@ -123,34 +123,33 @@ pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, Api
         let message = "BackendInfo(MountFilesystem(Other(\"object or filesystem doesn't exist\")))";
         return Err(ApiError::internal(message));
     };
-    let bootstrap = instance.bootstrap();
-    let is_v6 = bootstrap.version() == 6;
+    let (summary, blobs) = (instance.summary(), instance.blob_sizes().count());
+    let is_v6 = summary.version == 6;
     let forever = json!({"secs": 1u64 << 32, "nanos": 0});
-    let prefetch = bootstrap.prefetch().map(|list| list.len()).unwrap_or_default();
     Reply::json(&json!({
         "magic": if is_v6 { 0xe0f5_e1e2_u32 } else { 0x5241_4653 },
         "version": if is_v6 { 0x600 } else { 0x500 },
         "sb_size": if is_v6 { 128 } else { 8192 },
-        "root_inode": bootstrap.root().0,
-        "chunk_size": bootstrap.chunk_size(),
+        "root_inode": instance.root().0,
+        "chunk_size": summary.chunk_size,
         "batch_size": 0,
-        "inodes_count": bootstrap.inode_count(),
+        "inodes_count": summary.inodes,
         "flags": {"bits": 0},
         "inode_table_entries": 0,
         "inode_table_offset": 0,
         "blob_table_size": 0,
         "blob_table_offset": 0,
         "extended_blob_table_offset": 0,
-        "extended_blob_table_entries": bootstrap.blobs().len(),
-        "blob_device_table_count": bootstrap.blobs().len(),
+        "extended_blob_table_entries": blobs,
+        "blob_device_table_count": blobs,
         "blob_device_table_offset": 0,
         "prefetch_table_offset": 0,
-        "prefetch_table_entries": prefetch,
+        "prefetch_table_entries": summary.prefetch_entries,
         "attr_timeout": forever,
         "entry_timeout": forever,
         "is_chunk_dict": false,
         "meta_blkaddr": 0,
-        "root_nid": if is_v6 { bootstrap.root().0 } else { 0 },
+        "root_nid": if is_v6 { instance.root().0 } else { 0 },
         "chunk_table_offset": 0,
         "chunk_table_size": 0,
     }))

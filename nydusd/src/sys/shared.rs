@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, ProtFlags, mlock, mmap, munmap};
+use nix::unistd::{Whence, lseek};
 
 pub(crate) const BLOCK: usize = 4096;
 
@@ -66,6 +67,21 @@ impl Shared {
 
     pub(crate) fn file(&self) -> &File {
         &self.file
+    }
+
+    /// Returns those of `blocks` that take memory. The others are zero, and reading them through the mapping would allocate them.
+    pub(crate) fn allocated(&self, blocks: std::ops::Range<usize>) -> Vec<usize> {
+        let seek = |block: usize, whence| lseek(&self.file, (block * BLOCK) as i64, whence).map(|at| at as usize);
+        let (mut found, mut next) = (Vec::new(), blocks.start);
+        while next < blocks.end {
+            let first = match seek(next, Whence::SeekData) {
+                Err(Errno::ENXIO) => break,
+                data => data.map_or(next, |at| at / BLOCK),
+            };
+            next = seek(first, Whence::SeekHole).map_or(blocks.end, |at| at.div_ceil(BLOCK)).max(first + 1);
+            found.extend(first..next.min(blocks.end));
+        }
+        found
     }
 
     /// Returns one of the words after a request.

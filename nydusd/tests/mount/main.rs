@@ -6,6 +6,7 @@ mod disks;
 mod failover;
 mod fixture;
 mod identity;
+mod idle;
 mod kills;
 mod operations;
 mod outages;

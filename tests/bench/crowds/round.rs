@@ -184,6 +184,7 @@ fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) 
     let start = |node: usize| {
         let (dir, mut config, begin) = (crowd.dir(node), config.clone(), Instant::now());
         config["device"]["cache"]["config"]["work_dir"] = json!(dir.join("cache"));
+        config["device"]["cache"]["config"]["keep_free"] = json!("0%");
         let nydusd = crowd.net.command(node, crowd.members[node].programs.join("nydusd"));
         let mounted = Mounted::launch(nydusd, bootstrap, &config, &dir)?;
         cold::time_workload(&mounted.path, workload).with_context(|| format!("on node {node}"))?;

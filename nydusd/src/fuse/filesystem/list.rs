@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use fuse_backend_rs::api::filesystem::DirEntry;
 use nydus_rafs::Kind;
 
-use super::Filesystem;
+use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
 use crate::fuse::inodes::NodeId;
 use crate::fuse::namespace::Node;
@@ -27,7 +27,8 @@ impl Filesystem {
             op,
             node,
             |instance, mount, ino| {
-                for (position, entry) in (from..).zip(instance.bootstrap().entries(ino, from)?) {
+                let loaded = load(&instance)?;
+                for (position, entry) in (from..).zip(loaded.bootstrap.entries(ino, from)?) {
                     let entry = entry?;
                     let id = NodeId::new(mount, entry.ino);
                     let listed = DirEntry {

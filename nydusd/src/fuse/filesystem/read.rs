@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use nydus_rafs::Ino;
 
-use super::Filesystem;
+use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
 use crate::fuse::namespace::Node;
 use crate::fuse::waiting::Read;
-use crate::instance::Instance;
+use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
 use crate::reader::BlobReader;
 
@@ -32,9 +32,6 @@ impl Filesystem {
         let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
             return Some(Err(if table.is_lost(read.node) { FsError::lost() } else { FsError::Unmounted }));
         };
-        if read.offset == 0 {
-            instance.store().prefetcher.on_open(ino);
-        }
         let result = self.copy(&instance, ino, read.range(), buffer, may_wait).transpose()?;
         instance.counters().call(Op::Read, ino, result.is_ok(), began.elapsed());
         match &result {
@@ -53,11 +50,11 @@ impl Filesystem {
         Some(result)
     }
 
-    /// Returns whether a read can complete, or fail, without the backend.
+    /// Returns whether a read can complete, or fail, without the backend. Never blocks.
     pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
         let table = self.namespace.table();
         let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return true };
-        runs(&instance, ino, read.range()).map_or(true, |runs| are_local(&runs))
+        instance.loaded().is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
     }
 
     fn copy(
@@ -68,7 +65,11 @@ impl Filesystem {
         buffer: &mut [u8],
         may_wait: impl FnOnce(Duration, bool) -> bool,
     ) -> Result<Option<usize>, FsError> {
-        let (runs, mut may_wait, mut filled) = (runs(instance, ino, range)?, Some(may_wait), 0_usize);
+        let loaded = load(instance)?;
+        if range.start == 0 {
+            loaded.prefetcher.on_open(ino);
+        }
+        let (runs, mut may_wait, mut filled) = (runs(&loaded, ino, range)?, Some(may_wait), 0_usize);
         for (blob, plain) in &runs {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
@@ -90,15 +91,15 @@ fn are_local(runs: &[Run<'_>]) -> bool {
 }
 
 /// Maps a range of a file, clipped to its size, to ranges of blobs.
-fn runs(instance: &Instance, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
-    let end = range.end.min(instance.bootstrap().attr(ino)?.size);
+fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
+    let end = range.end.min(loaded.bootstrap.attr(ino)?.size);
     let (mut runs, mut at) = (Vec::<Run<'_>>::new(), range.start);
     if at >= end {
         return Ok(runs);
     }
-    for extent in instance.bootstrap().extents(ino, at..end)? {
+    for extent in loaded.bootstrap.extents(ino, at..end)? {
         let extent = extent?;
-        let blob = instance.blob(extent.blob).filter(|_| extent.file.start == at);
+        let blob = loaded.blobs.get(usize::from(extent.blob)).filter(|_| extent.file.start == at);
         let blob: &BlobReader = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
         at = extent.file.end;
         match runs.last_mut() {

@@ -12,7 +12,7 @@ use crate::backend_source::Responses;
 use crate::fuse::NodeId;
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
-use crate::instance::{Instance, SavedSpec};
+use crate::instance::{Instance, Progress, SavedSpec};
 
 /// Runtime settings, by mountpoint.
 pub(crate) type RuntimeSettings = BTreeMap<String, BTreeMap<String, String>>;
@@ -55,6 +55,8 @@ pub(crate) struct Image {
     mount: u16,
     #[serde(rename = "recipe")]
     saved_spec: Arc<RawValue>,
+    #[serde(default)]
+    pub(crate) progress: Progress,
 }
 
 /// The name encodes the ID mapping.
@@ -96,10 +98,9 @@ impl Saved {
             mount: pseudo.mount.map(|mount| mount.0),
         };
         let image = |(mount, instance): (&MountIndex, &Arc<Instance>)| {
-            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()? })
+            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()?, progress: instance.progress() })
         };
-        let lost =
-            table.lost.iter().map(|(mount, saved_spec)| Ok(Image { mount: mount.0, saved_spec: saved_spec.clone() }));
+        let lost = table.lost.values().cloned().map(Ok);
         let view =
             |(mount, view): (&MountIndex, &View)| SavedView { mount: mount.0, of: view.of.0, name: text(&view.name) };
         Ok(Self {
@@ -145,7 +146,7 @@ impl Saved {
         let lost = self.images.into_iter().filter(|image| !mounts.contains_key(&image.mount()));
         let table = Table {
             nodes,
-            lost: lost.map(|image| (image.mount(), image.saved_spec)).collect(),
+            lost: lost.map(|image| (image.mount(), image)).collect(),
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
             identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),

@@ -173,6 +173,10 @@ impl Worker {
                 if interrupted {
                     slot.interrupt(header.unique);
                 }
+                if self.shared.filesystem.is_unloaded(NodeId(header.nodeid)) {
+                    // Another thread serves the other images meanwhile.
+                    self.shared.spawn();
+                }
                 if poisoned {
                     let (node, opcode) = (header.nodeid, header.opcode);
                     tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
