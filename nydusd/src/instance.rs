@@ -256,7 +256,13 @@ impl Instance {
             bootstrap: loaded.bootstrap.clone(),
             blobs: loaded.fetchers().cloned().collect(),
             route: self.route.clone(),
-            cache_dir: self.store.context.dir.path().map(Path::to_owned),
+            cache_dir: self
+                .store
+                .context
+                .dir
+                .path()
+                .filter(|_| self.store.context.dir.keeps_files())
+                .map(Path::to_owned),
             config: self.spec.config.rafs.prefetch,
             startup_prefetch: self.extensions.startup_prefetch,
             files: self.spec.prefetch_files.clone(),
