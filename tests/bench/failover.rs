@@ -10,6 +10,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
 use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below, run as run_command};
 use nydus_tests::scratch::Scratch;
+use nydusd::api::cache::CacheChange;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 use serde_json::json;
@@ -39,8 +40,13 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         for _ in 0..rounds {
             let dir = scratch.dir(&format!("n{images}"))?;
             let daemon = Daemon::start(&dir, &vec![bootstrap.clone(); images], &blobs).await?;
-            for _ in 0..KILLS {
-                stalls.push(daemon.kill()?);
+            daemon.report(images, 1).await?;
+            for kill in 0..KILLS {
+                // A name that the kernel has not cached needs the bootstrap.
+                let stall = daemon.kill()?;
+                let begin = Instant::now();
+                std::fs::metadata(daemon.mount.join(format!("0/0/file{kill}")))?;
+                stalls.push(stall + begin.elapsed().as_secs_f64());
             }
             daemon.stop().await?;
         }
@@ -75,6 +81,12 @@ impl Daemon {
             client.mount(&format!("/{number}"), &request).await?;
         }
         Ok(Self { mount, dir: dir.to_owned(), holder: HolderClient::of(&socket), socket, _first: nydusd })
+    }
+
+    /// Reports the number of containers of the first `images`, as the snapshotter does.
+    pub(crate) async fn report(&self, images: usize, containers: u32) -> Result<()> {
+        let containers = (0..images).map(|number| (format!("/{number}"), containers)).collect();
+        Ok(Client::new(&self.socket).change_cache(&CacheChange { containers, ..CacheChange::default() }).await?)
     }
 
     pub(crate) fn pid(&self) -> Result<u32> {

@@ -30,6 +30,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         let build = |image| build(scratch.path(), &blobs, image, files);
         let bootstraps = (0..images).map(build).collect::<Result<Vec<_>>>()?;
         let daemon = Daemon::start(&scratch.dir("node")?, &bootstraps, &blobs).await?;
+        daemon.report(images, 0).await?;
         tokio::time::sleep(IDLE).await;
         let anonymous =
             || anyhow::Ok(memory_usage(daemon.pid()?, Memory::Anonymous).context("nydusd runs")? as f64 / 1e6);

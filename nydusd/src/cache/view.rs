@@ -34,8 +34,8 @@ impl OpenFiles {
 
     /// Returns the names of the data file and the chunk map.
     pub(crate) fn names(&self) -> Option<Vec<String>> {
-        let data = std::path::Path::new(self.0.file()?.path().file_name()?);
-        Some([data, &file::map_path(data)].map(|name| name.to_string_lossy().into_owned()).into())
+        let data = std::path::PathBuf::from(self.0.file()?.path().file_name()?);
+        Some([&data, &file::map_path(&data)].map(|name| name.to_string_lossy().into_owned()).into())
     }
 }
 

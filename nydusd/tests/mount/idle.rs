@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use nydus_rafs::{Bootstrap, ChunkTable, Node, NodeKind, Stat, Tree, write};
 use nydusd::api::MountRequest;
+use nydusd::api::cache::{CacheChange, Prune};
 use nydusd::failover::HolderClient;
 use serde_json::{Value, json};
 
@@ -25,11 +26,11 @@ fn unloads(sandbox: &Sandbox) -> usize {
     sandbox.log().matches("idle image unloaded").count()
 }
 
-/// Counts the files below `dir` that a process has open.
-fn open_files(pid: i32, dir: &Path) -> usize {
+/// Counts the files that a process has open, and whose path ends in `name` or in a numbered copy of it.
+fn open_files(pid: i32, name: &str) -> usize {
     let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
     let paths = descriptors.filter_map(|entry| entry.path().read_link().ok());
-    paths.filter(|path| path.starts_with(dir) && path.to_string_lossy().contains(".blob.data")).count()
+    paths.filter(|path| path.to_string_lossy().trim_end_matches(".1").ends_with(name)).count()
 }
 
 fn mount_from(daemon: &Daemon<'_>, mountpoint: &str, bootstrap: &Path, config: &Value) {
@@ -55,7 +56,7 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     let prefetch = || block_on(client.prefetch_metrics(None)).unwrap();
     let before = poll();
     wait_for("the unload", || poll() == before && prefetch().hit_chunks == 0 && unloads(&sandbox) == 1);
-    wait_for("closed cache files", || open_files(daemon.pid().as_raw(), &sandbox.path("cache")) == 0);
+    wait_for("closed cache files", || open_files(daemon.pid().as_raw(), ".blob.data") == 0);
     let (idle, requests) = (prefetch(), registry.requests());
     assert!(idle.unused_chunks > 0 && poll() == before && loads(&sandbox) == 0);
 
@@ -120,13 +121,49 @@ fn successor_loads_image_for_its_first_start() {
     let attr = bootstrap.attr(bootstrap.root()).unwrap();
     assert_eq!((root.len(), root.nlink(), root.mtime()), (attr.size, attr.nlink.into(), attr.mtime));
     assert_eq!((loads(&sandbox), registry.requests()), (0, requests));
-    assert_eq!(open_files(holder.status().unwrap().pid.unwrap(), &sandbox.path("cache")), 0);
+    assert_eq!(open_files(holder.status().unwrap().pid.unwrap(), ".blob.data"), 0);
 
     std::fs::read(sandbox.mnt().join("1/sizes/m1")).unwrap();
     let profile = || block_on(first.client().profile(None)).unwrap()["files"].clone();
     wait_for("the profile", || profile() != json!([]));
     assert!(profile().to_string().contains("/sizes/m1\""), "{}", profile());
     assert_tree(&sandbox.mnt().join("1"));
+    first.wait();
+    end(&sandbox, &holder);
+}
+
+#[test]
+fn containers_load_image_and_prefetch_start() {
+    if !can_mount() {
+        return;
+    }
+    let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
+    let mut first = start_with_holder(&sandbox, DEBUG);
+    let (holder, client) = (HolderClient::of(&sandbox.path("api.sock")), first.client());
+    let (bootstrap, config) = (file("v6-prefetch", "bootstrap"), sandbox.config(registry.backend()));
+    let report = |containers| {
+        let change = CacheChange { containers: [("/1".to_owned(), containers)].into(), ..CacheChange::default() };
+        block_on(client.change_cache(&change)).unwrap();
+    };
+    let prefetched = || block_on(client.cache_metrics(Some("/1"))).unwrap().prefetch_data_amount;
+    let open = |name| open_files(holder.status().unwrap().pid.unwrap(), name);
+    mount_from(&first, "/1", &bootstrap, &config);
+    report(0);
+    wait_for("an image without descriptors", || open("/bootstrap") + open(".blob.data") == 0);
+    assert!(block_on(client.prune_cache(&Prune::default())).unwrap().freed > 0);
+    let before = prefetched();
+    report(1);
+    wait_for("the prefetch of the start", || prefetched() > before);
+
+    block_on(client.remount("/1", &MountRequest::rafs(bootstrap.to_str().unwrap(), config.to_string()))).unwrap();
+    kill_and_wait(&holder);
+    wait_for("the successor's load", || loads(&sandbox) == 2);
+    // The second image is a clock: without its container, the first would be unloaded before it.
+    mount(&first, "/2", &sandbox.localfs(&file("v6-none", "blobs")));
+    wait_for("an unload", || unloads(&sandbox) > 1);
+    let log = sandbox.log();
+    let last = log.lines().filter(|line| line.contains("idle image unloaded")).skip(1).collect::<Vec<_>>();
+    assert!(last.len() == 1 && last[0].contains("/2"), "{last:?}");
     first.wait();
     end(&sandbox, &holder);
 }
@@ -149,7 +186,7 @@ fn root_mount_and_copy_keep_cache_files() {
     wait_for("the unloads", || unloads(&one) > 0 && unloads(&other) > 0);
     registry.stop();
     for (daemon, root) in daemons.iter().zip(&roots) {
-        assert_eq!(open_files(daemon.pid().as_raw(), &one.path("cache")), 1);
+        assert_eq!(open_files(daemon.pid().as_raw(), ".blob.data"), 1);
         let file = std::fs::File::open(root.join("sizes/m1")).unwrap();
         nix::fcntl::posix_fadvise(&file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
         file.read_exact_at(&mut vec![0; 1 << 20], 0).unwrap();
