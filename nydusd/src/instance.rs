@@ -14,12 +14,13 @@ use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::{CacheDir, CacheError};
 use crate::config::{Config, ConfigError, Extensions};
 use crate::events::EventLog;
-use crate::fetch::Counters;
+use crate::fetch::{Counters, blocking};
 use crate::metrics::FsCounters;
 use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{BlobReader, Options, Store};
@@ -304,8 +305,8 @@ impl Instance {
 
     /// Loads the image and prefetches, in the background. A start is prefetched once for each load: its data may have been evicted.
     fn prefetch(self: &Arc<Self>, scope: Scope, runtime: &Handle) {
-        let (instance, handle) = (self.clone(), runtime.clone());
-        let start = move |instance: &Arc<Self>, loaded: Arc<Loaded>| {
+        let handle = runtime.clone();
+        self.when_loaded(runtime, move |instance, loaded| {
             if loaded.prefetches.swap(true, Ordering::Relaxed) && scope == Scope::Start {
                 return;
             }
@@ -319,11 +320,22 @@ impl Instance {
                     lock(&instance.progress).prefetched |= scope == Scope::Mount;
                 }
             });
-        };
-        match self.loaded() {
-            Some(loaded) => start(self, loaded),
-            None => drop(runtime.spawn_blocking(move || instance.load().map(|loaded| start(&instance, loaded)))),
+        });
+    }
+
+    /// Calls `then` at once, or after a load in the background.
+    fn when_loaded(self: &Arc<Self>, runtime: &Handle, then: impl FnOnce(&Arc<Self>, Arc<Loaded>) + Send + 'static) {
+        /// After a failover, loads that no request waits for must leave the processors to those that one does.
+        static BACKGROUND_LOADS: Semaphore = Semaphore::const_new(2);
+        if let Some(loaded) = self.loaded() {
+            return then(self, loaded);
         }
+        let instance = self.clone();
+        runtime.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let _permit = BACKGROUND_LOADS.acquire().await;
+            // A failure is logged, and the next request tries again.
+            blocking(move || instance.load().map(|loaded| then(&instance, loaded))).await
+        }));
     }
 
     /// Returns the state that a successor continues from.
@@ -356,8 +368,7 @@ impl Instance {
         } else if containers.unwrap_or(0) > 0 {
             self.prefetch(Scope::Start, runtime);
         } else if self.is_root() {
-            let instance = self.clone();
-            runtime.spawn_blocking(move || instance.load().map(drop));
+            self.when_loaded(runtime, |_, _| ());
         }
     }
 
