@@ -7,6 +7,7 @@ mod eviction;
 mod failover;
 mod fixture;
 mod identity;
+mod idle;
 mod kills;
 mod operations;
 mod outages;
