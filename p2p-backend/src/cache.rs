@@ -1,4 +1,4 @@
-//! The mirror's cache: pieces on disk and in flight, within a quota.
+//! The mirror's cache: pieces on disk and in flight, within their limits.
 //!
 //! Nothing is trusted for being cached: a complete blob is compared with its digest, and a piece from an earlier process with its
 //! stored hash before its first use.
@@ -6,10 +6,20 @@
 pub(crate) mod attestations;
 pub(crate) mod auth_file;
 pub(crate) mod blob;
+mod data_dir;
+mod eviction;
+mod files;
+mod index;
 pub(crate) mod inflight;
 mod map;
 pub(crate) mod pieces;
 pub(crate) mod store;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The locks of the piece table; `tests/interleavings.rs` replaces them.
 mod sync {

@@ -8,8 +8,9 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
-use nydus_backend::mirror::config::{DEFAULT_PATH, parse_size};
+use nydus_backend::mirror::config::DEFAULT_PATH;
 use nydus_backend::mirror::{Config, ExtraConfig, Mirror};
+use nydus_registry::space::Size;
 use nydus_registry::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,7 @@ struct Flags {
     /// Directory of the cache
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Maximum size of the cache, such as 20GiB
+    /// Maximum size of the cache, such as 20GiB; 0 caches nothing
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     quota: Option<u64>,
     /// error, warn, info, debug, trace, or a filter
@@ -45,7 +46,7 @@ struct Flags {
 }
 
 fn quota(text: &str) -> Result<u64, String> {
-    parse_size(text).ok_or_else(|| "give a size such as 512MiB or 20GiB".into())
+    text.parse().map(|Size(bytes)| bytes).map_err(|_| "give a size such as 512MiB or 20GiB".into())
 }
 
 impl Flags {
@@ -104,7 +105,7 @@ fn run() -> anyhow::Result<()> {
     runtime.block_on(serve(config, extra)).context("could not run the mirror")
 }
 
-/// Two files per cached blob and one per connection outgrow the usual soft limit.
+/// Connections and the files of blobs in use can outgrow the usual soft limit.
 fn raise_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised =
@@ -136,10 +137,14 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
         "nydus-p2p is ready"
     );
     let quit = CancellationToken::new();
-    let running = tokio::spawn(mirror.run(quit.clone()));
+    let mut running = tokio::spawn(mirror.run(quit.clone()));
     let name = tokio::select! {
         _ = term.recv() => "SIGTERM",
         _ = int.recv() => "SIGINT",
+        ended = &mut running => {
+            ended?;
+            anyhow::bail!("data_dir was deleted; start nydus-p2p again");
+        }
     };
     tracing::info!(signal = name, "stopping");
     quit.cancel();

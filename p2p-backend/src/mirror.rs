@@ -21,6 +21,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use nydus_registry::space;
 use nydus_scheduler::AuthKeys;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -91,13 +92,14 @@ pub struct Mirror {
     drain: Duration,
     stall: Duration,
     auth_file: AuthCacheFile,
-    swarm: Option<(Bound, Control)>,
+    swarm: Option<Bound>,
+    control: Control,
 }
 
 impl Mirror {
     /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing. Blocks.
     pub fn check(config: &Config) -> Result<(), MirrorError> {
-        Upstreams::new(config, &ExtraConfig::default(), String::new(), Arc::new(Metrics::new()))?;
+        Upstreams::new(config, &ExtraConfig::default(), String::new(), Arc::new(Metrics::new()), None)?;
         if let Some(section) = &config.swarm {
             Bound::check(section, &config.data_dir)?;
         }
@@ -112,8 +114,9 @@ impl Mirror {
     /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
     pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
         let metrics = Arc::new(Metrics::new());
-        let (dir, quota, for_store) = (config.data_dir.clone(), config.quota, metrics.clone());
-        let store = tokio::task::spawn_blocking(move || Store::open(&dir, quota, for_store)).await;
+        let limits = space::Limits { quota: Some(config.quota), ..extra.limits };
+        let (dir, for_store) = (config.data_dir.clone(), metrics.clone());
+        let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
         let store =
             store.map_err(|join| StoreError::Io { path: config.data_dir.clone(), source: std::io::Error::other(join) });
         let store = store??;
@@ -121,14 +124,12 @@ impl Mirror {
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
         let id = hex::encode(id) + if config.swarm.is_some() { CLUSTER_HOP } else { "" };
-        let upstreams = Upstreams::new(&config, &extra, id.clone(), metrics.clone())?;
+        let upstreams = Upstreams::new(&config, &extra, id.clone(), metrics.clone(), Some(store.clone()))?;
         let swarm = match config.swarm.clone() {
-            Some(section) => Some((
-                Bound::bind(section, &config.data_dir).await?,
-                Control::bind(&config.data_dir).map_err(MirrorError::Control)?,
-            )),
+            Some(section) => Some(Bound::bind(section, &config.data_dir).await?),
             None => None,
         };
+        let control = Control::bind(&config.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
         let section = config.swarm.clone().unwrap_or_default();
         let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
         let settings = nydus_scheduler::Config {
@@ -139,7 +140,7 @@ impl Mirror {
             mirrors: config.mirrors.iter().map(|mirror| mirror.trusted).collect(),
             ..section.decisions(config.registries.iter().map(|registry| registry.name.clone()).collect())
         };
-        let identity = swarm.as_ref().map(|(bound, _)| bound.identity().clone());
+        let identity = swarm.as_ref().map(|bound| bound.identity().clone());
         let driver = Driver::new(identity, settings, store, upstreams, metrics, Limits::new(&section));
         let parser = RequestParser {
             registries: config.registries.iter().map(|registry| registry.name.clone()).collect(),
@@ -158,13 +159,10 @@ impl Mirror {
             listen("health_listen", config.health_listen).await?,
             listen("metrics_listen", config.metrics_listen).await?,
         ];
-        let health = Health {
-            listen: listeners[0].local_addr().unwrap_or(config.listen),
-            data_dir: config.data_dir.clone(),
-            creates_dir: !config.data_dir.exists(),
-        };
+        let health =
+            Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
         let config::Timeouts { drain, stall, .. } = config.timeouts;
-        Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm })
+        Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm, control })
     }
 
     /// Returns the bound addresses for requests, `/healthy` and `/metrics`, including ports chosen by the OS.
@@ -174,19 +172,19 @@ impl Mirror {
 
     /// Returns the address for peers, if this node is in a cluster.
     pub fn swarm_address(&self) -> Option<SocketAddr> {
-        self.swarm.as_ref().map(|(bound, _)| bound.address())
+        self.swarm.as_ref().map(|bound| bound.address())
     }
 
-    /// Serves requests until `quit`, then drains them for a limited time.
+    /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
     pub async fn run(self, quit: CancellationToken) {
-        let (driver, (bound, control)) = (self.driver, self.swarm.unzip());
-        let node = bound.and_then(|bound| {
+        let (driver, in_cluster, quit) = (self.driver, self.swarm.is_some(), quit.child_token());
+        let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             bound.start(driver.clone()).map_err(failed).ok()
         });
         driver.start(node).await;
         driver.spawn(heap::trim_periodically());
-        let control = control.map(|socket| tokio::spawn(socket.run(driver.clone())));
+        let control = tokio::spawn(self.control.run(driver.clone()));
         let [mirror, healthy, numbers] = self.listeners;
         let (server, measured) = (self.server.clone(), driver.clone());
         let answering = self.server.clone();
@@ -208,7 +206,7 @@ impl Mirror {
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
-        let metrics = if control.is_some() { metrics.merge(overview(&driver)) } else { metrics };
+        let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
         let mut serving = JoinSet::new();
         for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)] {
             let quit = quit.clone();
@@ -228,10 +226,14 @@ impl Mirror {
         tokio::select! {
             () = quit.cancelled() => {}
             () = keeping => {}
+            () = driver.lost_data_dir.notified(), if is_state_directory(&self.health.data_dir) => {
+                tracing::warn!("data_dir was deleted; stopping, so that systemd makes it again");
+                quit.cancel();
+            }
         }
-        if let Some(control) = control {
-            control.abort();
-        }
+        control.abort();
+        // Its socket must be gone before another mirror can take the directory.
+        drop(control.await);
         // One deadline for the whole shutdown, because the service manager has one too.
         let end = tokio::time::Instant::now() + self.drain;
         driver.leave(end).await;
@@ -243,6 +245,12 @@ impl Mirror {
         driver.finish(end).await;
         save_grants(&driver, self.keys, self.auth_file.clone()).await;
     }
+}
+
+/// Whether systemd makes this directory at each start. A confined service cannot make it itself.
+fn is_state_directory(dir: &std::path::Path) -> bool {
+    std::env::var_os("STATE_DIRECTORY")
+        .is_some_and(|dirs| std::env::split_paths(&dirs).any(|state| dir.starts_with(state)))
 }
 
 /// Writes the authorization cache to its file if it has changed.

@@ -19,6 +19,7 @@ mod sparse;
 mod storing;
 mod tombstones;
 mod trust;
+mod upkeep;
 mod uploads;
 pub(crate) mod upstream;
 mod view;
@@ -31,7 +32,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::{Command, Config, Event, Object, Peer, Scheduler, Time};
+use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -50,8 +51,6 @@ use sparse::Backfill;
 use tombstones::Tombstones;
 use upstream::Upstreams;
 
-/// Interval between checks for a nearly full cache.
-const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
 
@@ -78,6 +77,8 @@ pub(crate) struct Driver {
     tasks: TaskTracker,
     stop: CancellationToken,
     drained: Notify,
+    /// Notified while the data directory is gone and cannot be made again.
+    pub(crate) lost_data_dir: Notify,
 }
 
 #[derive(Debug)]
@@ -149,11 +150,13 @@ impl Driver {
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             drained: Notify::new(),
+            lost_data_dir: Notify::new(),
         })
     }
 
     /// Starts the timers and, in a cluster, advertises the cache.
     pub(crate) async fn start(self: &Arc<Self>, node: Option<Node>) {
+        self.spawn(self.clone().report_losses(self.store.watch_losses()));
         if let Some(node) = node {
             let own = self.clone();
             let restore = move || {
@@ -167,11 +170,13 @@ impl Driver {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
             self.spawn(self.clone().watch_members(self.node.get_or_init(|| node).watch()));
+            let own = self.clone();
+            self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
             self.feed(Event::View(Arc::default()));
         }
         self.spawn(self.clone().run_timers());
-        self.spawn(self.clone().watch_quota());
+        self.spawn(self.clone().tend_store());
     }
 
     fn node(&self) -> Option<&Node> {
@@ -233,21 +238,6 @@ impl Driver {
             if tokio::time::timeout(wait, self.sooner.notified()).await.is_err() {
                 self.feed(Event::Tick);
             }
-        }
-    }
-
-    /// Reports evictions; in a cluster ahead of time, so that peers are not referred to a deleted blob.
-    async fn watch_quota(self: Arc<Self>) {
-        let (mut evicted, mut interval) = (self.store.watch_evictions(), tokio::time::interval(QUOTA_INTERVAL));
-        loop {
-            let digests: Vec<Digest> = tokio::select! {
-                digest = evicted.recv() => digest.into_iter().collect(),
-                _ = interval.tick(), if self.node().is_some() => {
-                    let store = self.store.clone();
-                    tokio::task::spawn_blocking(move || store.eviction_candidates()).await.unwrap_or_default()
-                }
-            };
-            self.feed_all(&mut self.state(), digests.into_iter().map(|digest| Event::Evict { object: Object(digest) }));
         }
     }
 
@@ -330,6 +320,7 @@ impl Driver {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        self.store.close();
     }
 }
 

@@ -280,6 +280,12 @@ impl Scheduler {
         self.catalog.entry(object)
     }
 
+    fn untrack(&mut self, object: Object) {
+        self.catalog.remove(object);
+        self.downloads.untrack(object);
+        self.directory.untrack(object);
+    }
+
     fn clean_up(&mut self) {
         let now = self.cx.now;
         self.peers.clean_up(now);
@@ -288,9 +294,7 @@ impl Scheduler {
         for object in self.catalog.objects() {
             let in_use = self.downloads.is_active(object) || self.directory.group_count(object) > 0;
             if !in_use && self.catalog.get(object).have().is_empty() {
-                self.catalog.remove(object);
-                self.downloads.untrack(object);
-                self.directory.untrack(object);
+                self.untrack(object);
             }
         }
         self.cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);

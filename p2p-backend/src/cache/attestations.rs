@@ -87,8 +87,17 @@ impl Attestations {
         }
     }
 
+    /// Forgets a blob's attestations in memory.
+    pub(crate) fn forget_blob(&self, digest: &Digest) {
+        let mut known = self.known();
+        known.remove(digest);
+        if known.capacity() > 8 * (known.len() + 16) {
+            known.shrink_to_fit();
+        }
+    }
+
     pub(crate) fn forget_all(&self, digest: &Digest) {
-        self.known().remove(digest);
+        self.forget_blob(digest);
         if let Err(error) = std::fs::remove_file(self.path(digest))
             && error.kind() != io::ErrorKind::NotFound
         {

@@ -2,52 +2,71 @@
 //!
 //! A ready piece is not yet verified: that takes all pieces, and a sha256 of the whole that matches the digest. On a
 //! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
+//!
+//! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
 
-use std::fs::{File, OpenOptions};
+use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 use nydus_rafs::{Digest, Sha256};
-use nydus_registry::{input, private};
+use nydus_registry::input;
 use rustix::io::{ReadWriteFlags, preadv2};
 
+use super::files::{BlobDir, BlobFiles, Stamp, lacks_descriptors};
+use super::index::Summary;
+use super::lock;
 use crate::cache::map::Map;
 use crate::cache::pieces::{Claim, PIECE, PieceSource, Sum, Table};
-use crate::cache::store::QuotaReservation;
-
-#[derive(Debug)]
-struct Files {
-    data: File,
-    map: File,
-}
 
 /// A blob in the cache.
 #[derive(Debug)]
 pub(crate) struct Blob {
     digest: Digest,
     table: Arc<Table>,
-    path: PathBuf,
-    /// The files do not exist yet.
-    new: bool,
-    /// Opened or created lazily, after readers have received the first bytes.
-    files: OnceLock<Files>,
-    /// Held while the files are opened or created.
-    making: Mutex<()>,
-    /// The files could not be opened, so nothing is cached.
-    fileless: AtomicBool,
-    /// Bytes of ready pieces of all blobs.
-    usage: Arc<AtomicU64>,
-    /// Active readers and fetches; a pinned blob is not evicted.
+    files: BlobFiles,
+    /// Shared by the writers of pieces, and exclusive for an eviction: a hole must not hit a new copy.
+    writing: RwLock<()>,
+    /// Rises after pieces have become absent and before their blocks go.
+    punches: AtomicU64,
+    /// When each piece was last read or written.
+    read_at: Box<[AtomicU64]>,
+    /// The pieces that readers are about to read, by [`Hold`].
+    holds: Mutex<HashMap<u64, Range<u64>>>,
+    /// Active readers and fetches.
     pub(crate) pins: AtomicUsize,
-    /// When it was last pinned, on the store's own clock.
-    pub(crate) used: AtomicU64,
     /// Set after a digest mismatch that involved mirrors: only the registry is used from then on.
     pub(crate) registry_only: AtomicBool,
+}
+
+/// Protects pieces from eviction until dropped.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    blob: Arc<Blob>,
+    id: u64,
+}
+
+impl Hold {
+    pub(crate) fn new(blob: &Arc<Blob>, pieces: Range<u64>) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let hold = Self { blob: blob.clone(), id: NEXT.fetch_add(1, Ordering::Relaxed) };
+        hold.move_to(pieces);
+        hold
+    }
+
+    pub(crate) fn move_to(&self, pieces: Range<u64>) {
+        lock(&self.blob.holds).insert(self.id, pieces);
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        lock(&self.blob.holds).remove(&self.id);
+    }
 }
 
 /// The result of verifying the whole blob.
@@ -71,159 +90,248 @@ impl Deref for Blob {
 
 impl Blob {
     /// Creates a blob with no pieces.
-    pub(crate) fn create(dir: &Path, digest: Digest, size: u64, usage: Arc<AtomicU64>) -> Self {
+    pub(super) fn create(dir: &Arc<BlobDir>, digest: Digest, size: u64) -> Self {
         let map = Map { size, sums: vec![None; usize::try_from(size.div_ceil(PIECE)).unwrap_or(0)], sealed: false };
-        Self { new: true, ..Self::with(dir, digest, map, usage) }
+        Self::with(dir, digest, &map, None, dir.now())
     }
 
-    /// Loads a blob from disk; none if its files are inconsistent.
-    pub(crate) fn reopen(dir: &Path, digest: Digest, usage: Arc<AtomicU64>) -> Option<Self> {
-        let path = dir.join(digest.to_string());
-        let map = Map::parse(&digest, &input::read(&path.with_extension("pieces"), input::MAX_STATE).ok()?)?;
-        let length = path.with_extension("data").metadata().ok()?.len();
-        if length != map.size || map.sums.iter().all(Option::is_none) {
+    /// Loads a blob from disk, and counts it into `dir`; none if its files are inconsistent. Blocks.
+    pub(super) fn reopen(dir: &Arc<BlobDir>, digest: Digest, found: Summary) -> Option<Self> {
+        let map = Map::parse(&digest, &input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?)?;
+        if found.size != map.size || map.sums.iter().all(Option::is_none) {
             return None;
         }
-        Some(Self::with(dir, digest, map, usage))
+        let blob = Self::with(dir, digest, &map, Some(found.allocated), found.last_read);
+        let stored = blob.stored();
+        dir.cached.fetch_add(stored, Ordering::Relaxed);
+        dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
+        // A crash has left blocks without a record.
+        if found.allocated >= stored + PIECE / 2 + stored / 1024 {
+            let absent: Vec<u64> = (0..blob.pieces()).filter(|piece| blob.ready(*piece).is_none()).collect();
+            if let Err(error) = blob.punch(&absent) {
+                tracing::debug!(blob = %digest, %error, "could not free the blocks of absent pieces");
+            }
+            blob.files.measure(stored);
+        }
+        Some(blob)
     }
 
-    fn with(dir: &Path, digest: Digest, map: Map, usage: Arc<AtomicU64>) -> Self {
-        let blob = Self {
-            digest,
-            table: Arc::new(Table::new(map.size, &map.sums, map.sealed)),
-            path: dir.join(digest.to_string()),
-            new: false,
-            files: OnceLock::new(),
-            making: Mutex::new(()),
-            fileless: AtomicBool::new(false),
-            usage,
-            pins: AtomicUsize::new(0),
-            used: AtomicU64::new(0),
-            registry_only: AtomicBool::new(false),
-        };
-        blob.usage.fetch_add(blob.stored(), Ordering::Relaxed);
+    /// Makes a blob of a sleeping one whose bytes have just matched its digest, and have this `sum`.
+    pub(super) fn awaken(dir: &Arc<BlobDir>, digest: Digest, asleep: Summary, sum: Sum) -> Self {
+        let map = Map { size: asleep.size, sums: vec![Some(sum)], sealed: true };
+        let blob = Self::with(dir, digest, &map, Some(asleep.allocated), asleep.last_read);
+        blob.checked(0, &sum);
         blob
     }
 
-    fn make_files(&self) -> io::Result<Files> {
-        let open = |extension| {
-            let path = self.path.with_extension(extension);
-            private::options().read(true).write(true).create(true).truncate(true).open(path)
-        };
-        // The map comes first: the next start removes data that has no map.
-        let map = open("pieces")?;
-        let data = open("data")?;
-        data.set_len(self.size())?;
-        Map::create(&map, &self.digest, self.size())?;
-        Ok(Files { data, map })
-    }
-
-    fn open_files(&self) -> io::Result<Files> {
-        let open = |extension| OpenOptions::new().read(true).write(true).open(self.path.with_extension(extension));
-        Ok(Files { data: open("data")?, map: open("pieces")? })
-    }
-
-    fn files(&self) -> io::Result<&Files> {
-        if let Some(files) = self.files.get() {
-            return Ok(files);
-        }
-        let _making = self.making.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(files) = self.files.get() {
-            return Ok(files);
-        }
-        if self.fileless() {
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        match if self.new { self.make_files() } else { self.open_files() } {
-            Ok(files) => Ok(self.files.get_or_init(|| files)),
-            // Space may be free again for the next piece.
-            Err(error) if self.new && error.kind() == io::ErrorKind::StorageFull => Err(error),
-            Err(error) => {
-                self.fileless.store(true, Ordering::Relaxed);
-                tracing::warn!(blob = %self.digest, %error, "could not open the cache files; passing bytes through");
-                Err(error)
-            }
+    fn with(dir: &Arc<BlobDir>, digest: Digest, map: &Map, allocated: Option<u64>, last_read: Stamp) -> Self {
+        Self {
+            digest,
+            table: Arc::new(Table::new(map.size, &map.sums, map.sealed)),
+            files: BlobFiles::new(dir.clone(), digest, map.size, allocated, last_read),
+            writing: RwLock::default(),
+            punches: AtomicU64::new(0),
+            read_at: map.sums.iter().map(|_| AtomicU64::new(last_read)).collect(),
+            holds: Mutex::default(),
+            pins: AtomicUsize::new(0),
+            registry_only: AtomicBool::new(false),
         }
     }
 
-    /// Whether its files could not be opened, so that nothing is cached; never blocks.
-    pub(crate) fn fileless(&self) -> bool {
-        self.fileless.load(Ordering::Relaxed)
+    pub(super) fn fall_asleep(&self) -> Summary {
+        self.files.close();
+        self.summary()
     }
 
     pub(crate) fn digest(&self) -> Digest {
         self.digest
     }
 
+    pub(super) fn summary(&self) -> Summary {
+        let last_read = self.files.last_read.load(Ordering::Relaxed);
+        Summary { size: self.size(), allocated: self.files.allocated(), last_read }
+    }
+
+    /// Whether it has one piece, and so no file but its data.
+    pub(crate) fn is_small(&self) -> bool {
+        self.size() <= PIECE
+    }
+
+    pub(super) fn is_pinned(&self) -> bool {
+        self.pins.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether it has neither pins nor claims.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_pinned() && Arc::strong_count(&self.table) == 1
+    }
+
+    /// Whether something else has deleted its files. Blocks.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.files.are_deleted()
+    }
+
+    /// Records a use of `piece`.
+    pub(super) fn touch(&self, piece: u64) {
+        let now = self.files.dir.now();
+        self.read_at.get(piece as usize).inspect(|read_at| read_at.store(now, Ordering::Relaxed));
+        self.files.last_read.store(now, Ordering::Relaxed);
+    }
+
     /// Like [`Blob::read`], but only from the page cache; never blocks. None does not imply that the piece is absent.
     pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>) -> Option<Bytes> {
+        let punches = self.punches.load(Ordering::SeqCst);
         let (_, true) = self.ready(piece)? else { return None };
-        let files = self.files.get()?;
+        let files = self.files.if_open()?;
         let mut bytes = vec![0; usize::try_from(within.end - within.start).ok()?];
         let read =
             preadv2(&files.data, &mut [IoSliceMut::new(&mut bytes)], within.start, ReadWriteFlags::NOWAIT).ok()?;
         // A page cache miss causes a short read.
-        (read == bytes.len()).then(|| bytes.into())
+        (read == bytes.len() && self.punches.load(Ordering::SeqCst) == punches).then(|| bytes.into())
     }
 
     /// Reads `within` (offsets in the blob, inside `piece`) from the disk; blocks.
     ///
-    /// None if the piece is absent, unreadable or corrupt; it is absent afterwards.
+    /// None if the piece is absent, unreadable or corrupt. It is absent afterwards, unless only descriptors were lacking.
     pub(crate) fn read(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
-        let (sum, checked) = self.ready(piece)?;
-        let read = |range: Range<u64>| -> io::Result<Bytes> {
-            let files = self.files()?;
-            let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
-            files.data.read_exact_at(&mut bytes, range.start)?;
-            Ok(bytes.into())
-        };
-        let extent = self.extent(piece);
-        let got = if checked { read(within.clone()) } else { read(extent.clone()) };
-        match got {
+        match self.read_checked(piece, &within, false)? {
+            Ok(Some(bytes)) => return Some(bytes),
+            Ok(None) => {
+                tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
+            }
+            Err(error) if lacks_descriptors(&error) => {
+                tracing::warn!(blob = %self.digest, %error, "could not open a cached blob; raise the limit of open files");
+                return None;
+            }
+            // The store reports deleted files, all at once.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
                 tracing::warn!(blob = %self.digest, piece, %error, "could not read a cached piece; it is fetched again");
-            }
-            Ok(bytes) if checked => return Some(bytes),
-            Ok(bytes) if *blake3::hash(&bytes).as_bytes() == sum => {
-                self.checked(piece, &sum);
-                let at = |offset: u64| usize::try_from(offset - extent.start).ok();
-                return Some(bytes.slice(at(within.start)?..at(within.end)?));
-            }
-            Ok(_) => {
-                tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
             }
         }
         self.drop_piece(piece);
         None
     }
 
-    /// Marks a ready piece absent; returns its source.
+    /// Returns whether a piece can be read and matches its sum; none if it is absent. Blocks.
+    pub(super) fn is_sound(&self, piece: u64) -> io::Result<Option<bool>> {
+        match self.read_checked(piece, &self.extent(piece), true) {
+            Some(Err(error)) if lacks_descriptors(&error) => Err(error),
+            read => Ok(read.map(|read| matches!(read, Ok(Some(_))))),
+        }
+    }
+
+    /// None if the piece is absent, and no bytes if it does not match its sum, which is compared once or `again`.
+    fn read_checked(&self, piece: u64, within: &Range<u64>, again: bool) -> Option<io::Result<Option<Bytes>>> {
+        loop {
+            let punches = self.punches.load(Ordering::SeqCst);
+            let (sum, checked) = self.ready(piece).map(|(sum, checked)| (sum, checked && !again))?;
+            let range = if checked { within.clone() } else { self.extent(piece) };
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            let read = self.files.open(false).and_then(|files| files.data.read_exact_at(&mut bytes, range.start));
+            if self.punches.load(Ordering::SeqCst) != punches {
+                continue;
+            }
+            return Some(read.map(|()| {
+                if !checked {
+                    (*blake3::hash(&bytes).as_bytes() == sum).then(|| self.checked(piece, &sum))?;
+                }
+                let at = |offset: u64| (offset - range.start) as usize;
+                Some(Bytes::from(bytes).slice(at(within.start)..at(within.end)))
+            }));
+        }
+    }
+
+    /// Marks a ready piece absent; returns its source. Its blocks stay for the next copy.
     pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
         self.table.drop_piece(piece, || {
-            self.usage.fetch_sub(self.length(piece), Ordering::Relaxed);
+            self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
             // A failed write is harmless: the stale sum is only compared with the data again.
-            if let Ok(files) = self.files()
-                && let Err(error) = Map::record(&files.map, piece, None)
-            {
+            if let Err(error) = self.write_map(|map| Map::record(map, piece, None)) {
                 tracing::debug!(blob = %self.digest, piece, %error, "could not record a dropped piece");
             }
         })
     }
 
-    /// Stores a fully received piece if quota is reserved; blocks. Returns whether it was stored.
-    pub(crate) fn commit(&self, claim: Claim, source: PieceSource, room: Option<QuotaReservation>) -> io::Result<bool> {
-        let Some(room) = room else {
-            claim.pass();
-            return Ok(false);
-        };
-        let sum = claim.inflight().sum();
-        if let Err(error) = self.store(claim.piece(), &claim.inflight().segments(), &sum) {
-            claim.pass();
-            return Err(error);
+    fn write_map(&self, write: impl FnOnce(&std::fs::File) -> io::Result<()>) -> io::Result<()> {
+        if self.is_small() { Ok(()) } else { self.files.open(false)?.map.as_ref().map_or(Ok(()), write) }
+    }
+
+    /// Stores a fully received piece, and what `also` writes for it; blocks. Returns the claim if that fails.
+    pub(super) fn commit(
+        &self,
+        claim: Claim,
+        source: PieceSource,
+        also: impl FnOnce(),
+    ) -> Result<(), (Claim, io::Error)> {
+        let (piece, sum) = (claim.piece(), claim.inflight().sum());
+        let writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = self.store(piece, &claim.inflight().segments(), &sum) {
+            drop(writing);
+            // A part of it may have been written.
+            self.evict(&[piece], |_| {});
+            return Err((claim, error));
         }
-        room.keep();
+        also();
+        self.touch(piece);
+        self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
+        self.files.measure(self.stored() + self.length(piece));
         claim.keep(sum, source);
-        Ok(true)
+        Ok(())
+    }
+
+    /// Returns the ready pieces that no reader holds, and when each was last read.
+    pub(super) fn evictable(&self) -> Vec<(u64, Stamp)> {
+        let holds: Vec<Range<u64>> = lock(&self.holds).values().cloned().collect();
+        let ready = self.inventory().0.into_iter().map(|(piece, _)| piece);
+        let free = ready.filter(|piece| !holds.iter().any(|hold| hold.contains(piece)));
+        free.map(|piece| (piece, self.read_at[piece as usize].load(Ordering::Relaxed))).collect()
+    }
+
+    /// Frees the blocks of `pieces`, which are sorted, and returns their bytes; blocks. `gone` gets those that were ready.
+    pub(super) fn evict(&self, pieces: &[u64], gone: impl Fn(&[u64])) -> u64 {
+        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let before = self.files.allocated();
+        let dropped: Vec<u64> = pieces.iter().copied().filter(|piece| self.drop_piece(*piece).is_some()).collect();
+        gone(&dropped);
+        if self.is_empty() {
+            self.remove_all(true);
+        } else if let Err(error) = self.punch(pieces)
+            && !dropped.is_empty()
+        {
+            tracing::debug!(blob = %self.digest, %error, "could not punch holes; evicting the whole blob");
+            gone(&self.remove_all(true));
+        }
+        self.files.measure(self.stored());
+        before.saturating_sub(self.files.allocated())
+    }
+
+    /// Frees the blocks of absent pieces, after their erased records have reached the disk.
+    fn punch(&self, pieces: &[u64]) -> io::Result<()> {
+        let files = self.files.open(false)?;
+        if let Some(map) = &files.map {
+            pieces.iter().try_for_each(|piece| Map::record(map, *piece, None))?;
+            map.sync_data()?;
+        }
+        self.punches.fetch_add(1, Ordering::SeqCst);
+        pieces
+            .chunk_by(|piece, next| piece + 1 == *next)
+            .try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
+    }
+
+    /// Drops all pieces and returns them; with `unlink`, also removes the files. Blocks.
+    pub(super) fn clear(&self, unlink: bool) -> Vec<u64> {
+        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        self.remove_all(unlink)
+    }
+
+    fn remove_all(&self, unlink: bool) -> Vec<u64> {
+        let mut pieces: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
+        let uncount = |piece| _ = self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+        pieces.retain(|piece| self.table.drop_piece(*piece, || uncount(*piece)).is_some());
+        self.punches.fetch_add(1, Ordering::SeqCst);
+        self.files.release(unlink);
+        pieces
     }
 
     /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB, or until `stopped`.
@@ -243,9 +351,7 @@ impl Blob {
         }
         let same = (!broken).then(|| hash.finish() == self.digest);
         let seal = |sums: &[Option<Sum>]| {
-            if let Ok(files) = self.files()
-                && let Err(error) = Map::seal(&files.map, sums)
-            {
+            if let Err(error) = self.write_map(|map| Map::seal(map, sums)) {
                 tracing::debug!(blob = %self.digest, %error, "could not record the verification; it is repeated after a restart");
             }
         };
@@ -267,26 +373,14 @@ impl Blob {
         self.prove_until(|| false)
     }
 
-    /// Removes its files and releases its quota. The store calls this for unpinned blobs only.
-    pub(crate) fn unlink(&self) {
-        self.usage.fetch_sub(self.stored(), Ordering::Relaxed);
-        for extension in ["pieces", "data"] {
-            if let Err(error) = std::fs::remove_file(self.path.with_extension(extension))
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                tracing::warn!(blob = %self.digest, %error, "could not remove a cache file");
-            }
-        }
-    }
-
     fn store(&self, piece: u64, bytes: &[Bytes], sum: &Sum) -> io::Result<()> {
-        let files = self.files()?;
+        let files = self.files.open(true)?;
         let mut at = piece * PIECE;
         for segment in bytes {
             files.data.write_all_at(segment, at)?;
             at += segment.len() as u64;
         }
-        Map::record(&files.map, piece, Some(sum))
+        files.map.iter().try_for_each(|map| Map::record(map, piece, Some(sum)))
     }
 }
 

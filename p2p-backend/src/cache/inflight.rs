@@ -52,6 +52,7 @@ struct Flow {
     /// The ranges of the blob that readers wait for.
     demands: Vec<Range<u64>>,
     end: Option<End>,
+    is_from_registry: bool,
 }
 
 #[derive(Debug)]
@@ -98,6 +99,15 @@ impl InflightPiece {
 
     pub(crate) fn is_stored(&self) -> bool {
         matches!(self.flow().end, Some(End::Stored))
+    }
+
+    /// Records that this node has read all bytes from the registry itself.
+    pub(crate) fn mark_from_registry(&self) {
+        self.flow().is_from_registry = true;
+    }
+
+    pub(crate) fn is_from_registry(&self) -> bool {
+        self.flow().is_from_registry
     }
 
     /// Adds new bytes at an offset.

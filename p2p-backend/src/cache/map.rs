@@ -9,7 +9,7 @@
 //!    64   one sum per piece: blake3 of its bytes, zeros while it is absent
 //! ```
 //!
-//! Nothing is synced. A sum is written after its data, but a crash may lose or tear either. So each process compares a
+//! Only an eviction syncs. A sum is written after its data, but a crash may lose or tear either. So each process compares a
 //! piece with its sum on the first read, and a lost or torn entry costs at most a refetch. The seal can be trusted for
 //! the same reason: it covers the sums, and the sums cover the data.
 

@@ -126,6 +126,11 @@ impl Table {
         ready.map(|(piece, _)| self.length(piece)).sum()
     }
 
+    /// Whether no piece is ready.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state().ready == 0
+    }
+
     /// Returns where `piece` can be read. A [`PieceLookup::Inflight`] keeps its fetch going.
     pub(crate) fn look(&self, piece: u64) -> PieceLookup {
         match self.state().at(piece) {

@@ -1,28 +1,35 @@
-//! All blobs of the cache, within their quota.
+//! All blobs of the cache, within their limits.
 //!
-//! A lock file restricts the directory to one process. Blobs are evicted whole, least recently used first, and never
-//! while a reader or fetch holds a [`Pin`]. If nothing can be evicted, or the disk is full or broken, bytes are passed
+//! Pieces are evicted least recently read first (`room`). If nothing can be evicted, or the disk is full or broken, bytes are passed
 //! through uncached.
 
-use std::collections::HashMap;
-use std::fs::File;
+mod inspection;
+mod room;
+mod upkeep;
+
 use std::io;
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
-use nix::fcntl::{Flock, FlockArg};
-use nydus_rafs::Digest;
-use nydus_registry::private;
+use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::space::{Disk, Limits};
+use nydus_registry::{input, private};
 use tokio::sync::mpsc;
 
-use crate::cache::blob::Blob;
+use super::blob::Blob;
+use super::data_dir::DataDir;
+use super::eviction::Evicted;
+use super::files::{BlobDir, Stamp, lacks_descriptors};
+use super::index::{Index, MAX_AWAKE, Summary};
+use super::lock;
+use super::pieces::{PIECE, Sum};
 use crate::mirror::metrics::Metrics;
-
-/// The files beside `blobs/` that earlier releases created with the umask's mode.
-const STATE_FILES: [&str; 4] = ["lock", "members", "forgotten", "healthy"];
+pub(crate) use room::Allocation;
+use room::Space;
+pub(crate) use upkeep::Condition;
 
 /// Why the cache cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -43,302 +50,239 @@ pub enum StoreError {
     },
 }
 
+impl StoreError {
+    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Io { path, source }
+    }
+}
+
+/// Pieces that the cache no longer has; none if the blob has only left the memory.
+#[derive(Debug)]
+pub(crate) struct Loss {
+    pub(crate) digest: Digest,
+    pub(crate) pieces: Vec<u64>,
+}
+
 /// The blobs of one data directory.
 #[derive(Debug)]
 pub(crate) struct Store {
-    dir: PathBuf,
-    quota: u64,
-    usage: Arc<AtomicU64>,
-    blobs: Mutex<HashMap<Digest, Arc<Blob>>>,
-    clock: AtomicU64,
+    data_dir: DataDir,
+    dir: Arc<BlobDir>,
+    index: Mutex<Index>,
+    /// False if the disk had no room for the lock at the start.
+    is_loaded: AtomicBool,
+    limits: Limits,
+    space: Mutex<Space>,
+    /// Allocated bytes of the directories and the state files.
+    overhead: AtomicU64,
+    /// Bytes that are being written.
+    reserved: Arc<AtomicU64>,
+    /// Held while room is made.
+    evicting: Mutex<()>,
+    evicted: Mutex<Evicted>,
+    /// The warning about `min_free` was given, and the disk has not recovered since.
+    warned: AtomicBool,
+    losses: OnceLock<mpsc::UnboundedSender<Loss>>,
     metrics: Arc<Metrics>,
-    /// The subscriber to evictions.
-    evicted: OnceLock<mpsc::UnboundedSender<Digest>>,
-    data_dir: PathBuf,
-    /// None while the disk has no room for the directory or the lock file; nothing is cached until then.
-    lock: Mutex<Option<Flock<File>>>,
 }
 
 impl Store {
     /// Opens or creates `data_dir`, and loads the existing blobs. Blocks.
-    pub(crate) fn open(data_dir: &Path, quota: u64, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
-        for name in STATE_FILES {
-            private::tighten(&data_dir.join(name));
-        }
+    pub(crate) fn open(data_dir: &Path, limits: Limits, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Self {
-            dir: data_dir.join("blobs"),
-            quota,
-            usage: Arc::default(),
-            blobs: Mutex::default(),
-            clock: AtomicU64::new(1),
+            data_dir: DataDir::new(data_dir),
+            dir: BlobDir::new(data_dir.join("blobs")),
+            index: Mutex::default(),
+            is_loaded: AtomicBool::new(false),
+            limits,
+            space: Mutex::new(Space { disk: Disk::default(), budget: limits.budget(Disk::default(), 0) }),
+            overhead: AtomicU64::new(0),
+            reserved: Arc::default(),
+            evicting: Mutex::default(),
+            evicted: Mutex::default(),
+            warned: AtomicBool::new(false),
+            losses: OnceLock::new(),
             metrics,
-            evicted: OnceLock::new(),
-            data_dir: data_dir.to_owned(),
-            lock: Mutex::default(),
         };
-        match store.lock_dir() {
-            Ok(()) => store.load_blobs().map_err(failed(&store.dir))?,
+        match store.set_up() {
             Err(StoreError::Io { path, source }) if private::is_full(&source) => {
                 tracing::warn!(path = %path.display(), error = %source, "disk full: serving reads without the cache until there is room; free some space");
             }
-            Err(error) => return Err(error),
+            outcome => outcome?,
         }
+        store.overhead.store(store.data_dir.overhead(), Ordering::Relaxed);
+        store.measure();
         store.report();
         Ok(Arc::new(store))
     }
 
-    /// Creates and locks the directory, unless that is done. Blocks.
-    fn lock_dir(&self) -> Result<(), StoreError> {
-        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        if lock.is_some() {
-            return Ok(());
-        }
-        private::own_dir(&self.dir).map_err(failed(&self.dir))?;
-        let path = self.data_dir.join("lock");
-        let file = private::options().write(true).create(true).truncate(false).open(&path).map_err(failed(&path))?;
-        *lock = Some(Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-            nix::errno::Errno::EWOULDBLOCK => StoreError::Taken { path: self.data_dir.clone() },
-            _ => StoreError::Io { path, source: errno.into() },
-        })?);
-        Ok(())
+    fn index(&self) -> MutexGuard<'_, Index> {
+        lock(&self.index)
     }
 
-    fn load_blobs(&self) -> io::Result<()> {
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir(&self.dir)? {
-            let path = entry?.path();
-            private::tighten(&path);
-            let digest = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse::<Digest>().ok());
-            let is_map = path.extension().is_some_and(|extension| extension == "pieces");
-            // The cache id belongs to the node's identity.
-            if path.ends_with("id") {
-                continue;
-            }
-            match digest {
-                Some(digest) if is_map => {
-                    let age = path.metadata().and_then(|meta| meta.modified()).ok();
-                    found.push((age, digest));
-                }
-                // A data file is loaded together with its map.
-                Some(_) if path.with_extension("pieces").exists() => {}
-                _ => remove(&path),
-            }
-        }
-        found.sort_unstable();
-        let mut blobs = self.blobs();
-        for (_, digest) in found {
-            match Blob::reopen(&self.dir, digest, self.usage.clone()) {
-                Some(blob) => {
-                    blob.used.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-                    blobs.insert(digest, Arc::new(blob));
-                }
-                None => {
-                    for extension in ["data", "pieces"] {
-                        remove(&self.dir.join(digest.to_string()).with_extension(extension));
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn blobs(&self) -> MutexGuard<'_, HashMap<Digest, Arc<Blob>>> {
-        self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Subscribes to evictions; only the first call has an effect.
-    pub(crate) fn watch_evictions(&self) -> mpsc::UnboundedReceiver<Digest> {
+    /// Subscribes to losses; only the first call has an effect.
+    pub(crate) fn watch_losses(&self) -> mpsc::UnboundedReceiver<Loss> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        drop(self.evicted.set(sender));
+        drop(self.losses.set(sender));
         receiver
     }
 
-    /// Returns the next eviction candidates if the cache is nearly full, least recently used first.
-    pub(crate) fn eviction_candidates(&self) -> Vec<Digest> {
-        let most = self.quota - self.quota / 10;
-        let mut left = self.usage().saturating_sub(most);
-        let blobs = self.blobs();
-        let mut idle: Vec<&Arc<Blob>> = blobs.values().filter(|blob| blob.pins.load(Ordering::Acquire) == 0).collect();
-        idle.sort_by_key(|blob| blob.used.load(Ordering::Relaxed));
-        let mut leave = Vec::new();
-        for blob in idle {
-            if left == 0 {
-                break;
-            }
-            left = left.saturating_sub(blob.stored());
-            leave.push(blob.digest());
-        }
-        leave
+    fn notify(&self, digest: Digest, pieces: Vec<u64>) {
+        // The receiver is gone during shutdown.
+        drop(self.losses.get().map(|losses| losses.send(Loss { digest, pieces })));
     }
 
     /// Returns the directory of the blobs' files.
     pub(crate) fn dir(&self) -> &Path {
-        &self.dir
+        &self.dir.path
     }
 
-    /// Pins all blobs.
-    pub(crate) fn all(self: &Arc<Self>) -> Vec<Pin> {
-        let digests: Vec<Digest> = self.blobs().keys().copied().collect();
-        digests.iter().filter_map(|digest| self.held(digest)).collect()
+    pub(crate) fn is_locked(&self) -> bool {
+        self.data_dir.is_locked()
     }
 
-    /// Pins a blob if it is cached.
-    pub(crate) fn held(self: &Arc<Self>, digest: &Digest) -> Option<Pin> {
-        let blobs = self.blobs();
-        let blob = blobs.get(digest)?.clone();
-        blob.pins.fetch_add(1, Ordering::AcqRel);
-        Some(Pin { blob })
+    /// Whether the data directory exists, and is locked by this process. Blocks briefly.
+    pub(crate) fn owns_dir(&self) -> bool {
+        self.data_dir.is_intact()
+    }
+
+    /// Pins all blobs that are awake.
+    pub(crate) fn all(&self) -> Vec<Pin> {
+        self.index().awake.values().map(Pin::new).collect()
+    }
+
+    /// Pins a blob if it is cached and awake.
+    pub(crate) fn held(&self, digest: &Digest) -> Option<Pin> {
+        self.index().awake.get(digest).map(Pin::new)
+    }
+
+    pub(crate) fn is_asleep(&self, digest: &Digest) -> bool {
+        self.index().asleep.contains_key(digest)
+    }
+
+    /// Returns as many of the most recently read sleeping blobs as may stay awake.
+    pub(crate) fn recent_asleep(&self) -> Vec<Digest> {
+        let mut all: Vec<_> = self.index().asleep.iter().map(|(digest, blob)| (blob.last_read, *digest)).collect();
+        all.sort_unstable_by_key(|(last_read, _)| std::cmp::Reverse(*last_read));
+        all.into_iter().take(MAX_AWAKE).map(|(_, digest)| digest).collect()
+    }
+
+    /// Pins a sleeping blob if it matches its digest; `is_read` if that counts as a use. Blocks.
+    pub(crate) fn wake(&self, digest: &Digest, is_read: bool) -> Option<Pin> {
+        let asleep = self.index().asleep.get(digest).copied()?;
+        let checked = self.check_asleep(digest, asleep);
+        let sum =
+            checked.inspect_err(|error| tracing::debug!(blob = %digest, %error, "could not open a blob")).ok()??;
+        let mut index = self.index();
+        // Another caller may have woken it meanwhile.
+        if let Some(asleep) = index.asleep.remove(digest) {
+            index.awake.insert(*digest, Arc::new(Blob::awaken(&self.dir, *digest, asleep, sum)));
+        }
+        index.awake.get(digest).inspect(|blob| _ = is_read.then(|| blob.touch(0))).map(Pin::new)
+    }
+
+    /// Returns the sum of a sleeping blob. Removes it if it cannot be read or does not match its digest.
+    fn check_asleep(&self, digest: &Digest, asleep: Summary) -> io::Result<Option<Sum>> {
+        match input::read(&self.dir.file(digest, "data"), PIECE) {
+            Ok(bytes) if bytes.len() as u64 == asleep.size && Algorithm::Sha256.digest(&bytes) == *digest => {
+                return Ok(Some(blake3::hash(&bytes).into()));
+            }
+            Err(error) if lacks_descriptors(&error) => {
+                self.dir.close_older(Stamp::MAX);
+                return Err(error);
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.dir.lost_files.store(true, Ordering::Relaxed),
+            Err(error) => tracing::warn!(blob = %digest, %error, "could not read a cached piece; it is fetched again"),
+            Ok(_) => tracing::warn!(blob = %digest, "checksum mismatch in a cached piece; it is fetched again"),
+        }
+        if self.index().remove_asleep(&self.dir, digest, true).is_some() {
+            self.notify(*digest, vec![0]);
+        }
+        Ok(None)
     }
 
     /// Removes a blob unless it is pinned; blocks briefly.
     pub(crate) fn unlink(&self, digest: &Digest) {
-        let mut blobs = self.blobs();
-        if blobs.get(digest).is_some_and(|blob| blob.pins.load(Ordering::Acquire) == 0)
-            && let Some(blob) = blobs.remove(digest)
-        {
-            blob.unlink();
+        let mut index = self.index();
+        index.remove_asleep(&self.dir, digest, true);
+        if index.awake.get(digest).is_some_and(|blob| !blob.is_pinned()) {
+            index.awake.remove(digest).inspect(|blob| _ = blob.clear(true));
         }
-        drop(blobs);
+        drop(index);
         self.report();
+    }
+
+    fn remove_if_empty(&self, digest: Digest) {
+        if self.index().remove_if_empty(&digest) {
+            self.notify(digest, Vec::new());
+        }
     }
 
     /// Whether any part of a blob is cached or in flight.
     pub(crate) fn has(&self, digest: &Digest) -> bool {
-        self.blobs().contains_key(digest)
+        let index = self.index();
+        index.awake.contains_key(digest) || index.asleep.contains_key(digest)
     }
 
     /// Returns the bytes of all ready pieces.
-    pub(crate) fn usage(&self) -> u64 {
-        self.usage.load(Ordering::Relaxed)
+    pub(crate) fn cached(&self) -> u64 {
+        self.dir.cached.load(Ordering::Relaxed)
     }
 
     /// Pins blob `digest` of `size` bytes, creating it if needed; its files are created with its first piece.
     ///
-    /// A blob cached with a different size is reset; none if that blob is in use.
-    pub(crate) fn pin(self: &Arc<Self>, digest: Digest, size: u64) -> Option<Pin> {
-        let mut blobs = self.blobs();
-        if let Some(other) = blobs.get(&digest)
-            && other.size() != size
-            && other.pins.load(Ordering::Acquire) > 0
-        {
-            return None;
+    /// A blob cached with a different size is reset; none if that blob is in use. So is one that was not woken first.
+    pub(crate) fn pin(&self, digest: Digest, size: u64) -> Option<Pin> {
+        let mut index = self.index();
+        match index.awake.get(&digest) {
+            Some(blob) if blob.size() == size => return Some(Pin::new(blob)),
+            Some(other) if other.is_pinned() => return None,
+            Some(other) => {
+                tracing::debug!(blob = %digest, was = other.size(), now = size, "resetting a cached blob");
+                self.notify(digest, other.clear(true));
+            }
+            None => _ = index.remove_asleep(&self.dir, &digest, true),
         }
-        // Retry a blob whose files could not be opened.
-        let anew =
-            |other: &Arc<Blob>| other.size() != size || (other.fileless() && other.pins.load(Ordering::Acquire) == 0);
-        if let Some(other) = blobs.get(&digest).filter(|other| anew(other)) {
-            tracing::debug!(blob = %digest, was = other.size(), now = size, "resetting a cached blob");
-            other.unlink();
-            blobs.remove(&digest);
-        }
-        let blob =
-            blobs.entry(digest).or_insert_with(|| Arc::new(Blob::create(&self.dir, digest, size, self.usage.clone())));
-        blob.pins.fetch_add(1, Ordering::AcqRel);
-        blob.used.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-        let pin = Pin { blob: blob.clone() };
-        drop(blobs);
-        self.report();
+        let blob = Arc::new(Blob::create(&self.dir, digest, size));
+        let pin = Pin::new(&blob);
+        index.awake.insert(digest, blob);
         Some(pin)
     }
 
-    /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be cached.
-    pub(crate) fn make_room(&self, bytes: u64) -> Option<QuotaReservation> {
-        self.lock_dir().inspect_err(|error| tracing::debug!(%error, "the cache is not open yet")).ok()?;
-        // Reserve first, so that concurrent callers cannot both take the last free space.
-        let room = QuotaReservation::new(self.usage.clone(), bytes);
-        self.evict_to(self.quota).then_some(room)
-    }
-
-    /// Evicts at least `bytes` if possible, after ENOSPC; blocks.
-    pub(crate) fn give_up(&self, bytes: u64) {
-        self.evict_to(self.usage().saturating_sub(bytes));
-    }
-
-    fn evict_to(&self, most: u64) -> bool {
-        if self.usage() <= most {
-            return true;
-        }
-        let mut blobs = self.blobs();
-        while self.usage() > most {
-            let oldest = blobs
-                .iter()
-                .filter(|(_, blob)| blob.pins.load(Ordering::Acquire) == 0)
-                .min_by_key(|(_, blob)| blob.used.load(Ordering::Relaxed))
-                .map(|(digest, _)| *digest);
-            let Some(blob) = oldest.and_then(|digest| blobs.remove(&digest)) else { return false };
-            tracing::debug!(blob = %blob.digest(), bytes = blob.stored(), "evicted");
-            // Under the lock: the same blob may come back as new files of the same names.
-            blob.unlink();
-            self.metrics.evictions.inc();
-            if let Some(evicted) = self.evicted.get() {
-                // The receiver is gone during shutdown.
-                let _ = evicted.send(blob.digest());
-            }
-        }
-        true
+    /// Closes all files, which records when their blobs were last read. Blocks.
+    pub(crate) fn close(&self) {
+        self.dir.close_older(Stamp::MAX);
     }
 
     /// Updates the gauges.
     pub(crate) fn report(&self) {
-        self.metrics.blobs.set(i64::try_from(self.blobs().len()).unwrap_or(i64::MAX));
-        self.metrics.disk_usage.set(i64::try_from(self.usage()).unwrap_or(i64::MAX));
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        self.metrics.blobs.set(gauge(self.index().len() as u64));
+        self.metrics.disk_usage.set(gauge(self.cached()));
+        self.metrics.allocated.set(gauge(self.used()));
     }
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    let path = path.to_owned();
-    move |source| StoreError::Io { path, source }
-}
-
-fn remove(path: &Path) {
-    tracing::debug!(path = %path.display(), "removing a stray file from the cache");
-    if let Err(error) = std::fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %path.display(), %error, "could not remove a stray file");
-    }
-}
-
-/// Quota reserved for a piece; released on drop.
-#[derive(Debug)]
-#[must_use = "dropping the reservation releases it"]
-pub(crate) struct QuotaReservation {
-    usage: Arc<AtomicU64>,
-    bytes: u64,
-}
-
-impl QuotaReservation {
-    /// Counts `bytes` into `usage`.
-    pub(crate) fn new(usage: Arc<AtomicU64>, bytes: u64) -> Self {
-        usage.fetch_add(bytes, Ordering::Relaxed);
-        Self { usage, bytes }
-    }
-
-    /// Keeps the bytes counted, once the piece is stored.
-    pub(crate) fn keep(mut self) {
-        self.bytes = 0;
-    }
-}
-
-impl Drop for QuotaReservation {
-    fn drop(&mut self) {
-        self.usage.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// Protects a blob from eviction until dropped.
+/// Marks a blob as being read until dropped: it stays awake, and its pieces are evicted last.
 #[derive(Debug)]
 pub(crate) struct Pin {
     blob: Arc<Blob>,
 }
 
 impl Pin {
+    fn new(blob: &Arc<Blob>) -> Self {
+        blob.pins.fetch_add(1, Ordering::AcqRel);
+        Self { blob: blob.clone() }
+    }
+
     pub(crate) fn blob(&self) -> &Arc<Blob> {
         &self.blob
     }
 
     /// Like [`Blob::read`], on a blocking thread if disk I/O is needed.
     pub(crate) async fn bytes(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
+        self.touch(piece);
         // Most reads hit the page cache, and a thread handoff costs as much as the copy.
         if let Some(bytes) = self.read_cached(piece, &within) {
             return Some(bytes);
@@ -358,8 +302,7 @@ impl Deref for Pin {
 
 impl Clone for Pin {
     fn clone(&self) -> Self {
-        self.blob.pins.fetch_add(1, Ordering::AcqRel);
-        Self { blob: self.blob.clone() }
+        Self::new(&self.blob)
     }
 }
 

@@ -160,6 +160,15 @@ impl Identity {
         Ok(())
     }
 
+    /// Writes the files again, after the data directory was deleted. Blocks.
+    #[cfg(feature = "mirror")]
+    pub(crate) fn save_again(&self) -> Result<(), IdentityError> {
+        if let Some(storage) = &mut *self.storage.lock().unwrap_or_else(PoisonError::into_inner) {
+            (storage.new_cache, storage.file.boot) = (true, self.boot().wrapping_sub(1));
+        }
+        self.save()
+    }
+
     /// Raises the boot counter; [`Identity::save`] persists it.
     pub(super) fn raise_boot(&self, boot: u32) {
         self.boot.fetch_max(boot, Ordering::Relaxed);

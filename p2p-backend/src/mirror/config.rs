@@ -12,10 +12,11 @@ use serde::{Deserialize, Deserializer};
 use url::Url;
 
 use crate::cluster;
-use crate::quantity::{duration, size};
+use crate::quantity::duration;
 use nydus_registry::http::Reach;
 use nydus_registry::input;
 use nydus_registry::registry::WHOLE_BLOB;
+use nydus_registry::space::{Limits, Share, Size};
 use nydus_registry::text::{from_toml, report, without_userinfo};
 
 pub use crate::compat::mirror_config::*;
@@ -55,7 +56,7 @@ pub enum ConfigError {
 
 /// The mirror's configuration.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "WrittenConfig")]
 pub struct Config {
     /// The address for registry requests.
     pub listen: SocketAddr,
@@ -65,8 +66,7 @@ pub struct Config {
     pub metrics_listen: SocketAddr,
     /// The directory of the piece cache; one daemon at a time.
     pub data_dir: PathBuf,
-    /// Bytes of cached pieces before blobs are evicted.
-    #[serde(deserialize_with = "size")]
+    /// Allocated bytes of `data_dir` before pieces are evicted; 0 caches nothing.
     pub quota: u64,
     /// The registry of requests that name none; empty: such requests are refused.
     pub default_registry: String,
@@ -79,13 +79,108 @@ pub struct Config {
     /// Lifetimes in the authorization cache.
     pub rights: AuthTtl,
     /// Other mirrors, tried in order before the registry.
-    #[serde(rename = "mirror")]
     pub mirrors: Vec<Mirror>,
     /// The registries that callers may name.
-    #[serde(rename = "registry")]
     pub registries: Vec<Registry>,
     /// The cluster settings; `None` for a standalone node.
     pub swarm: Option<cluster::Config>,
+}
+
+/// The file, which has more keys than [`Config`].
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct WrittenConfig {
+    listen: SocketAddr,
+    health_listen: SocketAddr,
+    metrics_listen: SocketAddr,
+    data_dir: PathBuf,
+    quota: Size,
+    keep_free: Option<Share>,
+    min_free: Option<Share>,
+    default_registry: String,
+    prefetch: bool,
+    log_level: String,
+    timeouts: Timeouts,
+    rights: AuthTtl,
+    #[serde(rename = "mirror")]
+    mirrors: Vec<Mirror>,
+    #[serde(rename = "registry")]
+    registries: Vec<Registry>,
+    swarm: Option<cluster::Config>,
+}
+
+impl Default for WrittenConfig {
+    fn default() -> Self {
+        let Config {
+            listen,
+            health_listen,
+            metrics_listen,
+            data_dir,
+            quota,
+            default_registry,
+            prefetch,
+            log_level,
+            timeouts,
+            rights,
+            mirrors,
+            registries,
+            swarm,
+        } = Config::default();
+        let (quota, keep_free, min_free) = (Size(quota), None, None);
+        Self {
+            listen,
+            health_listen,
+            metrics_listen,
+            data_dir,
+            quota,
+            default_registry,
+            prefetch,
+            log_level,
+            timeouts,
+            rights,
+            mirrors,
+            registries,
+            swarm,
+            keep_free,
+            min_free,
+        }
+    }
+}
+
+impl From<WrittenConfig> for Config {
+    fn from(written: WrittenConfig) -> Self {
+        let WrittenConfig {
+            listen,
+            health_listen,
+            metrics_listen,
+            data_dir,
+            quota: Size(quota),
+            default_registry,
+            prefetch,
+            log_level,
+            timeouts,
+            rights,
+            mirrors,
+            registries,
+            swarm,
+            ..
+        } = written;
+        Self {
+            listen,
+            health_listen,
+            metrics_listen,
+            data_dir,
+            quota,
+            default_registry,
+            prefetch,
+            log_level,
+            timeouts,
+            rights,
+            mirrors,
+            registries,
+            swarm,
+        }
+    }
 }
 
 /// The `[timeouts]` section.
@@ -146,11 +241,13 @@ impl From<WrittenTimeouts> for Timeouts {
 pub struct ExtraConfig {
     /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
+    /// `keep_free` and `min_free`; the quota is that of [`Config`].
+    pub(crate) limits: Limits,
 }
 
 impl Default for ExtraConfig {
     fn default() -> Self {
-        Self { whole_blob: WHOLE_BLOB }
+        Self { whole_blob: WHOLE_BLOB, limits: Limits::default() }
     }
 }
 
@@ -162,11 +259,13 @@ impl ExtraConfig {
         Self::parse(&text, path)
     }
 
-    fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
+    pub(super) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         #[derive(Deserialize)]
         struct File {
             #[serde(default)]
             timeouts: WrittenTimeouts,
+            keep_free: Option<Share>,
+            min_free: Option<Share>,
         }
         let file: File =
             from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
@@ -175,7 +274,8 @@ impl ExtraConfig {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
             return Err(ConfigError::Value { key: "timeouts.whole_blob".into(), reason });
         }
-        Ok(Self { whole_blob })
+        let limits = Limits::new(None, file.keep_free, file.min_free);
+        Ok(Self { whole_blob, limits: limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })? })
     }
 }
 
@@ -307,9 +407,6 @@ impl Config {
         let value = |key: &str, reason: String| Err(ConfigError::Value { key: key.into(), reason });
         if self.data_dir.as_os_str().is_empty() || !self.data_dir.is_absolute() {
             return value("data_dir", format!("`{}` is not an absolute path", self.data_dir.display()));
-        }
-        if self.quota < 16 << 20 {
-            return value("quota", format!("{} bytes is too little; give at least 16MiB", self.quota));
         }
         for (key, duration) in [
             ("timeouts.connect", self.timeouts.connect),
@@ -443,7 +540,7 @@ mod tests {
         assert_eq!(all.registries.len(), 2);
         assert!(all.registries.iter().any(|registry| registry.lend.is_some()));
         assert_eq!(format!("{:?}", all.swarm.unwrap()), format!("{:?}", cluster::Config::default()));
-        let keys = "listen health_listen metrics_listen data_dir quota default_registry prefetch log_level connect
+        let keys = "listen health_listen metrics_listen data_dir quota keep_free min_free default_registry prefetch log_level connect
             first_byte_mirror first_byte_registry stall headers whole_blob drain grant public grace url
             trusted skip_verify ca_files name username password_file advertise gossip_listen cluster_key_file
             seeds mdns zone tls most_members window node_window backlog uploads_per_piece waiters_per_piece
@@ -467,8 +564,15 @@ mod tests {
             "{unknown}"
         );
         assert!(error_of("quota = \"much\"").contains("20GiB"));
-        assert!(error_of("quota = \"1MiB\"").contains("16MiB"));
-        assert!(error_of("quota = 5").contains("quota"));
+        assert_eq!(
+            ["0", "\"0\"", "\"2kB\""].map(|size| parse(&format!("quota = {size}")).unwrap().quota),
+            [0, 0, 2000]
+        );
+        assert!(error_of("quota = -5").contains("quota"));
+        assert!(error_of("keep_free = 20").contains("keep_free"));
+        let limits = |text| ExtraConfig::parse(text, Path::new("x")).map(|extra| extra.limits);
+        assert_eq!(limits("keep_free = \"0%\"").unwrap(), Limits::NONE);
+        assert!(limits("min_free = \"30%\"").unwrap_err().to_string().starts_with("`min_free`: 30% is more than"));
         assert!(error_of("data_dir = \"x\"").contains("data_dir"));
         let malformed = error_of("[timeouts]\nstall = \"soon\"");
         assert!(malformed.contains("timeouts.stall") && malformed.contains("500ms"), "{malformed}");

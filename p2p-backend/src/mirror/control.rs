@@ -3,73 +3,132 @@
 //! | request | what it does |
 //! | --- | --- |
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
+//! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_registry::control`] |
 
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Path as Part;
-use axum::routing::post;
+use axum::extract::{DefaultBodyLimit, Path as Part, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
 use axum::{Json, Router};
+use bytes::Bytes;
 use http::StatusCode;
 use nydus_rafs::Digest;
+use nydus_registry::control::{Prune, SOCKET, Verify};
 use nydus_registry::private;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
 use crate::transfer::Driver;
 
-/// The socket's name.
-const NAME: &str = "control.sock";
-/// Interval between attempts to create the socket on a full disk.
-const RETRY: Duration = Duration::from_secs(2);
+/// Interval between checks that the socket exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes of a request: a million digests.
+const MAX_BODY: usize = 64 << 20;
+
+type Reply = Result<Response, (StatusCode, String)>;
 
 /// The control socket; removed on drop.
 #[derive(Debug)]
 pub(crate) struct Control {
-    /// None while the disk has no room for it.
+    /// None while it cannot be made.
     listener: Option<UnixListener>,
     path: PathBuf,
+    in_cluster: bool,
 }
 
 impl Control {
-    /// Listens in `data_dir`, which this daemon has locked.
-    pub(crate) fn bind(data_dir: &Path) -> io::Result<Self> {
-        let path = data_dir.join(NAME);
+    /// Listens in `data_dir`, which this daemon has locked. Only a cluster node refuses to run without the socket.
+    pub(crate) fn bind(data_dir: &Path, in_cluster: bool) -> io::Result<Self> {
+        let path = data_dir.join(SOCKET);
         let listener = match listen(&path) {
             Err(error) if private::is_full(&error) => {
-                tracing::warn!(path = %path.display(), %error, "disk full: `swarm forget` works on this node when there is room; free some space");
+                tracing::warn!(path = %path.display(), %error, "disk full: nydusctl reaches this node when there is room; free some space");
+                None
+            }
+            Err(error) if !in_cluster => {
+                tracing::warn!(path = %path.display(), %error, "no control socket, so `nydusctl cache` does not see the mirror; is data_dir shorter than 90 bytes?");
                 None
             }
             listener => Some(listener?),
         };
-        Ok(Self { listener, path })
+        Ok(Self { listener, path, in_cluster })
     }
 
-    /// Serves until dropped.
+    /// Serves until dropped, and makes the socket again if it is deleted.
     pub(crate) async fn run(mut self, driver: Arc<Driver>) {
-        let forget = move |Part(digest): Part<String>| {
-            let driver = driver.clone();
-            async move {
-                let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
-                match digest {
-                    Some(digest) => Ok((StatusCode::ACCEPTED, Json(driver.forget(digest)))),
-                    None => Err((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits")),
+        let mut router = Router::new()
+            .route("/cache", get(list))
+            .route("/cache/prune", post(prune))
+            .route("/cache/verify", post(verify));
+        if self.in_cluster {
+            router = router.route("/swarm/forget/{digest}", post(forget));
+        }
+        let router = router.layer(DefaultBodyLimit::max(MAX_BODY)).with_state(driver.clone());
+        loop {
+            if let Some(listener) = self.listener.take() {
+                tokio::select! {
+                    Err(error) = axum::serve(listener, router.clone()) => tracing::error!(%error, "control socket failed"),
+                    () = deleted(&self.path) => {}
                 }
             }
-        };
-        let listener = loop {
-            if let Some(listener) = self.listener.take() {
-                break listener;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if driver.store.owns_dir() {
+                self.listener =
+                    listen(&self.path).inspect_err(|error| tracing::debug!(%error, "no control socket yet")).ok();
             }
-            tokio::time::sleep(RETRY).await;
-            self.listener =
-                listen(&self.path).inspect_err(|error| tracing::debug!(%error, "no control socket yet")).ok();
-        };
-        if let Err(error) = axum::serve(listener, Router::new().route("/swarm/forget/{digest}", post(forget))).await {
-            tracing::error!(%error, "control socket failed");
         }
     }
+}
+
+async fn deleted(path: &Path) {
+    while tokio::fs::try_exists(path).await.unwrap_or(false) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn forget(State(driver): State<Arc<Driver>>, Part(digest): Part<String>) -> Reply {
+    let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
+    let digest = digest.ok_or((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits".into()))?;
+    Ok((StatusCode::ACCEPTED, Json(driver.forget(digest))).into_response())
+}
+
+async fn list(State(driver): State<Arc<Driver>>) -> Reply {
+    blocking(move || driver.store.describe()).await
+}
+
+async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
+    let Prune { blobs, to } = parse(&body)?;
+    let blobs = digests(blobs)?;
+    blocking(move || {
+        driver.upstreams.close_idle(blobs.is_none());
+        driver.store.prune(blobs.as_ref(), to)
+    })
+    .await
+}
+
+async fn verify(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
+    let blobs = digests(parse::<Verify>(&body)?.blobs)?;
+    blocking(move || driver.verify_cache(blobs)).await
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
+    serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, format!("malformed request: {error}")))
+}
+
+fn digests(blobs: Option<Vec<String>>) -> Result<Option<HashSet<Digest>>, (StatusCode, String)> {
+    let malformed = |hex: &str| (StatusCode::BAD_REQUEST, format!("{hex:?} is not a digest: give 64 hex digits"));
+    blobs.map(|blobs| blobs.iter().map(|hex| hex.parse().map_err(|_| malformed(hex))).collect()).transpose()
+}
+
+async fn blocking<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Reply {
+    let done = tokio::task::spawn_blocking(move || Json(work()).into_response()).await;
+    done.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {

@@ -14,8 +14,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Health {
     pub(crate) listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
-    /// A disk that was full at the start had no room for the directory. One that vanishes later is a failure.
-    pub(crate) creates_dir: bool,
 }
 
 impl Health {
@@ -30,10 +28,8 @@ impl Health {
             Ok(Err(error)) => Some(format!("listener {to} unreachable: {error}")),
             Err(_) => Some(format!("listener {to} unreachable: connect timed out")),
         };
-        let (dir, creates) = (self.data_dir.clone(), self.creates_dir);
-        let disk = match tokio::time::timeout(CHECK_TIMEOUT, tokio::task::spawn_blocking(move || touch(&dir, creates)))
-            .await
-        {
+        let dir = self.data_dir.clone();
+        let disk = match tokio::time::timeout(CHECK_TIMEOUT, tokio::task::spawn_blocking(move || touch(&dir))).await {
             Ok(Ok(Ok(()))) => None,
             // A full disk is healthy: bytes are passed through uncached.
             Ok(Ok(Err(error))) if private::is_full(&error) => None,
@@ -47,9 +43,8 @@ impl Health {
     }
 }
 
-fn touch(dir: &Path, creates: bool) -> std::io::Result<()> {
-    if creates {
-        private::create_dir(dir)?;
-    }
+fn touch(dir: &Path) -> std::io::Result<()> {
+    // A deleted cache is no failure if it can be made again.
+    private::create_dir(dir)?;
     private::write(&dir.join("healthy"), "ok")
 }

@@ -52,6 +52,9 @@ pub(crate) struct Metrics {
     pub(crate) upstream_errors: Family<SourceLabel, Counter>,
     pub(crate) joins: Counter,
     pub(crate) evictions: Counter,
+    pub(crate) evicted: Counter,
+    pub(crate) refetched: Counter,
+    pub(crate) allocated: Gauge,
     pub(crate) blobs: Gauge,
     pub(crate) finished: Counter,
     pub(crate) digest_mismatches: Counter,
@@ -82,7 +85,12 @@ impl Metrics {
         registry.register("upstream_requests", "Requests sent upstream", made.upstream_requests.clone());
         registry.register("upstream_errors", "Requests upstream that failed or broke", made.upstream_errors.clone());
         registry.register("joins", "Times a caller joined a piece in flight", made.joins.clone());
-        registry.register("evictions", "Blobs evicted for the quota", made.evictions.clone());
+        registry.register("evictions", "Blobs whose last piece was evicted", made.evictions.clone());
+        registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, made.evicted.clone());
+        let help = "Bytes of pieces that were fetched again after their eviction";
+        registry.register_with_unit("refetched", help, Unit::Bytes, made.refetched.clone());
+        let help = "Bytes that data_dir takes on the disk, which the limits apply to";
+        registry.register_with_unit("disk_allocated", help, Unit::Bytes, made.allocated.clone());
         registry.register("blobs", "Blobs of which something is cached", made.blobs.clone());
         registry.register("finished_blobs", "Blobs that are complete and matched their sha256", made.finished.clone());
         for name in ["digest_mismatch_blobs", "refuted_blobs"] {

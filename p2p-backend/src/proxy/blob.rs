@@ -10,6 +10,7 @@ use futures::stream;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_rafs::Digest;
+use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -23,7 +24,7 @@ use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::upstream::UpstreamError;
-use nydus_registry::registry::head::{AWAITED, EXACT_RANGES};
+use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 
 impl Proxy {
     pub(super) async fn blob(
@@ -32,7 +33,13 @@ impl Proxy {
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
-        let begun = Instant::now();
+        if content.head && headers.contains_key(CONFIRM) {
+            return self.confirm(&content.context).await;
+        }
+        let (begun, lists) = (Instant::now(), content.head && headers.contains_key(CACHED));
+        if !lists {
+            self.driver.wake(content.context.digest()).await;
+        }
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
         let etag = etag(&content.context.digest());
         // Otherwise the answer is replaced, and needs only its headers.
@@ -48,6 +55,9 @@ impl Proxy {
         response_headers.insert(ETAG, etag.clone());
         if content.context.verifies && self.driver.reads_ranges() {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
+        }
+        if lists {
+            response_headers.insert(CACHED, text(&format_ranges(self.driver.store.ranges(&content.context.digest()))));
         }
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
@@ -70,6 +80,17 @@ impl Proxy {
         };
         answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
         *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
+        Ok(answer)
+    }
+
+    /// Answers HEAD by the upstream's word alone: the caller is about to evict its copy, and this cache may evict too.
+    async fn confirm(&self, context: &FetchContext) -> Result<Response, Failure> {
+        let limit = self.headers_within;
+        let confirmed = tokio::time::timeout(limit, Box::pin(self.driver.upstreams.confirm(&context.call()))).await;
+        let size = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })??;
+        let mut answer = Response::new(Body::empty());
+        answer.headers_mut().insert(CONFIRM, HeaderValue::from_static("1"));
+        answer.headers_mut().extend(size.map(|size| (CONTENT_LENGTH, size.into())));
         Ok(answer)
     }
 
@@ -151,7 +172,7 @@ impl Proxy {
         Ok(Body::from_stream(rest))
     }
 
-    /// Fetches the rest of a blob in the background, once at a time.
+    /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.
     fn fill(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
         if !lock(&self.inflight).insert(pin.digest()) {
             return;
@@ -161,7 +182,8 @@ impl Proxy {
         self.driver.spawn(async move {
             let server = duty.server.clone();
             if let Ok(_permit) = server.fills.acquire().await {
-                server.driver.fill(&pin, &context).await;
+                let window = u64::from(nydus_scheduler::MAX_READ_PIECES) * PIECE;
+                server.driver.fill(&pin, &context, || !server.driver.store.is_short_of_disk(window)).await;
             }
             drop(duty);
         });

@@ -18,6 +18,7 @@ use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
+use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
@@ -27,6 +28,8 @@ use crate::mirror::metrics::SourceLabel;
 const READ: u64 = 256 << 10;
 /// Attempts per piece before the read fails.
 const MAX_ATTEMPTS: u32 = 8;
+/// Attempts after which a reader that needs proof no longer counts on a digest check.
+const PROOF_ATTEMPTS: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct BlobReader {
@@ -37,6 +40,8 @@ pub(crate) struct BlobReader {
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
     far: ReadAhead,
+    /// Keeps the next pieces in the cache until they are read.
+    hold: Hold,
     /// The piece at which read-ahead last ran.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
@@ -46,6 +51,8 @@ pub(crate) struct BlobReader {
     needs_proof: bool,
     /// The reader wants the whole blob, whose digest is checked at the end.
     whole: bool,
+    /// Only the registry's bytes can be proof, because the cache cannot hold the blob for a digest check.
+    direct: bool,
 }
 
 impl BlobReader {
@@ -64,9 +71,26 @@ impl BlobReader {
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
         let needs_proof = driver.wants_proof() && !context.verifies;
-        let whole = at == 0 && end == pin.size();
+        let direct = needs_proof && !driver.store.fits(pin.size());
+        let whole = at == 0 && end == pin.size() && !direct;
+        let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
         let far = ReadAhead::new(&driver, &pin, &context, end);
-        Self { driver, pin, context, at, end, held, far, looked: None, refetched, tries: 0, needs_proof, whole }
+        Self {
+            driver,
+            pin,
+            context,
+            at,
+            end,
+            held,
+            far,
+            hold,
+            looked: None,
+            refetched,
+            tries: 0,
+            needs_proof,
+            whole,
+            direct,
+        }
     }
 
     /// Whether later pieces may use the link while the next one is late.
@@ -92,6 +116,12 @@ impl BlobReader {
             let got = match self.held.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
+                    Step::End(End::Unstored) if self.needs_proof && subscription.piece.is_from_registry() => {
+                        match subscription.after(self.at - extent.start).await {
+                            Step::Bytes(bytes) => Some(bytes),
+                            Step::End(_) => None,
+                        }
+                    }
                     Step::End(end) => {
                         let other = subscription.piece.group.key != self.context.key;
                         self.held.remove(&piece);
@@ -100,6 +130,9 @@ impl BlobReader {
                             // The refusal of another caller's token does not apply to this one.
                             End::Failed(error) if !(error.is_refusal() && other) => return Err(error),
                             End::Failed(_) | End::Unstored | End::Abandoned => {
+                                if matches!(end, End::Unstored) {
+                                    self.go_direct();
+                                }
                                 self.retry()?;
                                 continue;
                             }
@@ -149,11 +182,22 @@ impl BlobReader {
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
         self.tries += 1;
+        if self.tries == PROOF_ATTEMPTS {
+            self.go_direct();
+        }
         if self.tries < MAX_ATTEMPTS {
             return Ok(());
         }
         let reason = format!("piece {} could not be fetched in {MAX_ATTEMPTS} tries", self.at / PIECE);
         Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason }))
+    }
+
+    /// Gives up on a digest check of the whole blob.
+    fn go_direct(&mut self) {
+        if self.needs_proof && !self.direct {
+            (self.direct, self.whole, self.looked) = (true, false, None);
+            self.held.clear();
+        }
     }
 
     /// Whether a cached piece may be served to this reader. May wait for verification.
@@ -167,10 +211,17 @@ impl BlobReader {
             if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
+            // A piece that this reader has passed would not come back.
+            if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
+                self.go_direct();
+            }
             if !self.whole || !matches!(self.pin.look(piece), PieceLookup::Ready) {
                 return Ok(false);
             }
             self.want_rest(piece)?;
+            if self.direct {
+                return Ok(false);
+            }
             if self.context.urgency == Urgency::Demand {
                 self.driver.raise(&self.pin, 0..self.pin.pieces());
             }
@@ -186,7 +237,7 @@ impl BlobReader {
         }
         self.retry()?;
         let mut from = piece;
-        while let Some(absent) = self.pin.next_absent(from) {
+        while let Some(absent) = self.pin.next_absent(from).filter(|_| self.whole) {
             from = absent + 1;
             for (number, subscription) in self.driver.launch(&self.pin, &self.context, absent..self.pin.pieces(), None)
             {
@@ -207,6 +258,8 @@ impl BlobReader {
 
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         self.held = self.held.split_off(&piece);
+        let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance));
+        self.hold.move_to(if self.needs_proof && self.whole { 0..self.pin.pieces() } else { ahead });
         // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
@@ -294,7 +347,8 @@ impl BlobReader {
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
         // A blob that needs a digest check is requested whole.
         let until = if self.needs_proof && self.whole { end } else { (piece + most).min(end) };
-        self.driver.launch(&self.pin, &self.context, piece..until, None)
+        let direct = self.direct.then(|| Arc::new(FetchContext { no_peer: true, ..(*self.context).clone() }));
+        self.driver.launch(&self.pin, direct.as_ref().unwrap_or(&self.context), piece..until, None)
     }
 
     fn must_prove(&self, piece: u64) -> bool {

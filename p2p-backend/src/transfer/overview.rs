@@ -3,6 +3,7 @@
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
 use crate::mirror::metrics::SourceLabel;
+use nydus_registry::control::CachedBlob;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
 fn standing(member: &Member) -> String {
@@ -29,7 +30,7 @@ impl Driver {
             zone: own.zone.to_string(),
             standing: standing(&own),
             members: table.iter().filter(|member| member.standing == Standing::Ready).count() as u64,
-            stored_bytes: self.store.usage(),
+            stored_bytes: self.store.cached(),
             registry_bytes: registry,
             peer_bytes: peers,
             sent_bytes: metrics.to_peers.get(),
@@ -57,17 +58,13 @@ impl Driver {
 
     /// Lists the cached blobs.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
-        let mut blobs: Vec<Blob> = self
-            .store
-            .all()
-            .iter()
-            .map(|pin| Blob {
-                digest: format!("sha256:{}", pin.digest()),
-                size: pin.size(),
-                stored_bytes: pin.stored(),
-                proved: pin.inventory().1,
-            })
-            .collect();
+        let describe = |(digest, blob, proved): (_, CachedBlob, _)| Blob {
+            digest: format!("sha256:{digest}"),
+            size: blob.size,
+            stored_bytes: blob.cached,
+            proved,
+        };
+        let mut blobs: Vec<Blob> = self.store.list().into_iter().map(describe).collect();
         blobs.sort_by(|one, other| one.digest.cmp(&other.digest));
         blobs
     }

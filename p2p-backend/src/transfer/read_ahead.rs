@@ -15,7 +15,7 @@ use super::readers::LocalReader;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
-/// Pieces ahead of the caller.
+/// Pieces ahead of the caller, at most.
 const DISTANCE: u64 = 32;
 /// Pieces that are added at once.
 const STEP: u64 = GROUP as u64;
@@ -29,6 +29,8 @@ pub(super) struct ReadAhead {
     /// The first piece that is not wanted yet, and the end of those that may be.
     next: u64,
     end: u64,
+    /// Pieces ahead of the caller; a small cache has room for fewer.
+    pub(super) distance: u64,
     /// Pieces that the node had failed to cache when the caller came.
     uncached: u64,
 }
@@ -39,12 +41,21 @@ impl ReadAhead {
         // A caller with an open-ended range hangs up when it has enough.
         let reads_all = context.whole || end < pin.size();
         let takes_peers = !context.no_peer && context.hops.is_empty() && (context.verifies || !driver.wants_proof());
+        let is_on = reads_all && takes_peers && driver.node().is_some();
+        let distance = if is_on { DISTANCE.min(driver.store.room() / PIECE / 4) } else { 0 };
         let end = match end {
-            _ if !(reads_all && takes_peers && driver.node().is_some()) => 0,
+            _ if !is_on => 0,
             end if end == pin.size() => pin.pieces(),
             end => end / PIECE,
         };
-        Self { driver: driver.clone(), readers: VecDeque::new(), next: 0, end, uncached: driver.metrics.uncached.get() }
+        Self {
+            driver: driver.clone(),
+            readers: VecDeque::new(),
+            next: 0,
+            end,
+            distance,
+            uncached: driver.metrics.uncached.get(),
+        }
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -53,7 +64,7 @@ impl ReadAhead {
 
     /// The caller has reached this piece.
     pub(super) fn advance(&mut self, pin: &Pin, context: &Arc<FetchContext>, piece: u64) {
-        let until = self.end.min((piece + DISTANCE) / STEP * STEP);
+        let until = self.end.min((piece + self.distance) / STEP * STEP);
         let absent = |piece: &u64| matches!(pin.look(*piece), PieceLookup::Absent);
         let Some(from) = (std::mem::replace(&mut self.next, until).max(piece + 1)..until).find(absent) else { return };
         let state = &mut *self.driver.state();

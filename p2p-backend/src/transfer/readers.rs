@@ -224,10 +224,10 @@ impl Driver {
         self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
     }
 
-    /// Fetches the missing pieces of a blob into the cache. `context` has no hops.
-    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>) {
+    /// Fetches the missing pieces of a blob into the cache, while it fits and `may_go_on`. `context` has no hops.
+    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>, may_go_on: impl Fn() -> bool) {
         let mut piece = 0;
-        while piece < pin.pieces() {
+        while piece < pin.pieces() && self.store.fits(pin.size()) && may_go_on() {
             let held = match pin.look(piece) {
                 PieceLookup::Ready => {
                     piece += 1;
@@ -236,9 +236,12 @@ impl Driver {
                 PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
                 PieceLookup::Absent => self.launch(pin, context, piece..piece + u64::from(MAX_READ_PIECES), None),
             };
-            for (_, mut subscription) in held {
-                if let Step::End(End::Unstored | End::Failed(_)) = subscription.finished().await {
-                    return;
+            for (number, mut subscription) in held {
+                match subscription.finished().await {
+                    Step::End(End::Unstored | End::Failed(_)) => return,
+                    // It may be evicted again at once.
+                    Step::End(End::Stored) if number == piece => piece += 1,
+                    _ => {}
                 }
             }
         }

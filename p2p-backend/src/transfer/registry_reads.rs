@@ -217,14 +217,14 @@ impl Transfer {
         self.answered.cancel();
     }
 
-    /// The spool of a blob that was sent whole is short-lived, so all of it goes into the cache.
+    /// The spool of a blob that was sent whole is short-lived, so all of it goes into the cache if it fits.
     fn cache_spooled(&self, pin: &Pin) {
         if self.request.upstream == Upstream::Registry {
             self.driver.feed(Event::RangesIgnored { object: self.request.object });
         }
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
         let (driver, pin) = (self.driver.clone(), pin.clone());
-        self.driver.spawn(async move { driver.fill(&pin, &context).await });
+        self.driver.spawn(async move { driver.fill(&pin, &context, || true).await });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {

@@ -7,7 +7,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{OutgoingId, Upstream};
 use nydus_scheduler::protocol::Sum;
-use nydus_scheduler::{Event, MAX_READ_PIECES, Object};
+use nydus_scheduler::{Event, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer_requests::Arrived;
@@ -75,19 +75,20 @@ impl Driver {
     }
 
     fn write(self: &Arc<Self>, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
-        let (own, digest, piece, length) = (self.clone(), pin.digest(), claim.piece() as u32, claim.inflight().got());
+        let (own, digest, piece) = (self.clone(), pin.digest(), claim.piece() as u32);
+        if source == PieceSource::Registry {
+            claim.inflight().mark_from_registry();
+        }
         self.tasks.spawn_blocking(move || {
             let _permits = permits;
             std::thread::sleep(READERS_FIRST);
-            let stored = pin.blob().commit(claim, source, own.store.make_room(length));
-            if stored.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull) {
-                // Too late for this piece; the next ones find room.
-                own.store.give_up(u64::from(MAX_READ_PIECES) * length);
-            }
-            own.store.report();
-            match stored {
-                Ok(true) => { own.attestations.keep(&digest, piece); return own.verify(&pin); }
-                Ok(false) => tracing::debug!(%digest, piece, "quota exhausted; piece served without caching"),
+            // A small blob is compared with its digest at once, and then needs no attestation on the disk.
+            let attest = || _ = (!pin.is_small()).then(|| own.attestations.keep(&digest, piece));
+            match own.store.keep(&pin, claim, source, attest) {
+                Ok(true) => return own.verify(&pin),
+                Ok(false) => tracing::debug!(%digest, piece, "no room; piece served without caching"),
+                // The store reports deleted files, all at once.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir"),
             }
             own.metrics.uncached.inc();
@@ -108,11 +109,12 @@ impl Driver {
     pub(super) fn verify(self: &Arc<Self>, pin: &Pin) {
         if pin.wants_proof() {
             let (own, pin) = (self.clone(), pin.clone());
-            self.tasks.spawn_blocking(move || own.verify_now(&pin));
+            self.tasks.spawn_blocking(move || _ = own.verify_now(&pin));
         }
     }
 
-    fn verify_now(&self, pin: &Pin) {
+    /// Returns false after a mismatch. Blocks.
+    pub(super) fn verify_now(&self, pin: &Pin) -> bool {
         let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.digest()), pin.size());
         // An interrupted check is repeated when the blob is next read.
         match pin.prove_until(|| self.stop.is_cancelled()) {
@@ -148,8 +150,9 @@ impl Driver {
                 let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
                 tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from the registry; check its sources");
                 self.metrics.digest_mismatches.inc();
+                return false;
             }
         }
-        self.store.report();
+        true
     }
 }

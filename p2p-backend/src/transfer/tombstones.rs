@@ -82,7 +82,7 @@ impl Tombstones {
     }
 
     /// Saves the tombstones. Blocks.
-    fn write(&self, now: SystemTime) {
+    pub(super) fn write(&self, now: SystemTime) {
         let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let forgotten = self.kept().clone();
         let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, seconds(now) + u64::from(*left));

@@ -9,6 +9,7 @@ use nydus_scheduler::{Event, Object, Peer};
 use tokio::sync::mpsc;
 
 use super::{Driver, DriverState};
+use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
@@ -29,7 +30,7 @@ type Connection = mpsc::Sender<Result<Bytes, BrokenOff>>;
 #[derive(Debug)]
 pub(super) enum ResponsePart {
     Record(Record),
-    Piece { pin: Pin, piece: u32, offset: u32, inflight: Option<PieceSubscription> },
+    Piece { pin: Pin, _hold: Hold, piece: u32, offset: u32, inflight: Option<PieceSubscription> },
     Abort,
 }
 
@@ -47,9 +48,15 @@ impl PeerHandler for Driver {
         state.next += 1;
         let incoming = IncomingId(state.next);
         state.uploads.insert(incoming, writer);
-        self.feed_all(&mut state, [Event::Requested { from, incoming, request }]);
+        let digest = request.object.0;
+        let mut requested = Some(Event::Requested { from, incoming, request });
+        self.feed_all(&mut state, requested.take_if(|_| !self.store.is_asleep(&digest)));
         drop(state);
         self.spawn(async move {
+            if let Some(requested) = requested {
+                own.wake(digest).await;
+                own.feed(requested);
+            }
             if own.respond(incoming, queued, &connection).await.is_none() {
                 own.state().uploads.remove(&incoming);
                 own.feed(Event::Disconnected { incoming });
@@ -109,7 +116,8 @@ impl Driver {
         let inflight =
             if let PieceLookup::Inflight(subscription) = pin.look(piece.into()) { Some(subscription) } else { None };
         inflight.iter().for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
-        state.queue(id, ResponsePart::Piece { pin, piece, offset, inflight });
+        let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
+        state.queue(id, ResponsePart::Piece { pin, _hold, piece, offset, inflight });
     }
 
     /// None if the response is cut off.
@@ -128,7 +136,7 @@ impl Driver {
                 None => return Some(()),
                 Some(ResponsePart::Abort) => return None,
                 Some(ResponsePart::Record(record)) => write(connection, record.encode()).await?,
-                Some(ResponsePart::Piece { pin, piece, offset, inflight }) => {
+                Some(ResponsePart::Piece { pin, _hold, piece, offset, inflight }) => {
                     self.send_piece(&pin, piece, offset, inflight, connection).await?;
                     // Room for another part means that the connection has taken this piece.
                     tokio::time::timeout(WRITE_TIMEOUT, connection.reserve()).await.ok()?.ok()?;

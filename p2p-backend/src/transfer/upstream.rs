@@ -9,6 +9,7 @@ mod error;
 mod link;
 mod probe;
 mod spool;
+mod stream;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,15 +22,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
+use crate::cache::store::Store;
 use crate::mirror::config::{Account, Config, ExtraConfig, canonical};
 use crate::mirror::metrics::{Metrics, SourceLabel};
 use crate::proxy::request::{HOPS, REGISTRY};
 use link::Link;
 use nydus_registry::credentials::Credential;
 use nydus_registry::http::{Body, Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
-use nydus_registry::registry::head::{length, no_blob};
+use nydus_registry::registry::head::{CONFIRM, length, no_blob};
 use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use spool::{Spool, Spools};
+use stream::{Part, Streams};
 
 pub use error::PrepareError;
 pub(crate) use error::{ErrorBody, UpstreamError};
@@ -60,6 +63,8 @@ pub(crate) struct Call<'a> {
     pub(crate) size: Option<u64>,
     /// Its answer authorizes the caller.
     pub(crate) authorizes: bool,
+    /// A mirror must ask its own upstream, whatever it has cached.
+    pub(crate) confirms: bool,
     /// The mirrors that the request came through.
     pub(crate) hops: &'a [String],
 }
@@ -88,6 +93,8 @@ enum Source {
     Wire(Body),
     /// From the spool, if the upstream ignored the range.
     Spooled { whole: Arc<Spool>, left: Range<u64> },
+    /// The same without room for a spool.
+    Streamed(Box<Part>),
 }
 
 impl Answer {
@@ -100,7 +107,11 @@ impl Answer {
 
     /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
     pub(crate) fn brings_all(&self) -> bool {
-        matches!(&self.body, Source::Spooled { whole, .. } if whole.take())
+        match &self.body {
+            Source::Wire(_) => false,
+            Source::Spooled { whole, .. } => whole.take(),
+            Source::Streamed(part) => part.is_first,
+        }
     }
 }
 
@@ -120,16 +131,19 @@ pub(crate) struct Upstreams {
     /// The names of the registries by host and port.
     places: BTreeMap<(String, u16), String>,
     spools: Spools,
+    streams: Streams,
     whole_blob: Duration,
 }
 
 impl Upstreams {
     /// Makes clients for what `config` names; opens no connection. `id` identifies this mirror in hop lists.
+    /// Without a `store` nothing is spooled.
     pub(crate) fn new(
         config: &Config,
         extra: &ExtraConfig,
         id: String,
         metrics: Arc<Metrics>,
+        store: Option<Arc<Store>>,
     ) -> Result<Self, PrepareError> {
         let times = &config.timeouts;
         let traffic: [Arc<Traffic>; 2] = Default::default();
@@ -183,9 +197,21 @@ impl Upstreams {
             registries.insert(name, link);
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
-        let spools = Spools::new(config.data_dir.join("blobs"));
+        let (spools, streams) = (Spools::new(store), Streams::default());
         let whole_blob = extra.whole_blob;
-        Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, spools, whole_blob })
+        Ok(Self {
+            id,
+            mirrors,
+            registries,
+            schemes,
+            mirror_probe,
+            metrics,
+            traffic,
+            places,
+            spools,
+            streams,
+            whole_blob,
+        })
     }
 
     /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.
@@ -223,6 +249,12 @@ impl Upstreams {
         }
     }
 
+    /// Closes the spools and responses that nothing has used for a while; with `now`, all spools that nothing reads.
+    pub(crate) fn close_idle(&self, now: bool) {
+        self.spools.close_idle(now);
+        self.streams.close_idle();
+    }
+
     /// Updates the request metrics.
     pub(crate) fn report(&self) {
         for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry].into_iter().zip(&self.traffic) {
@@ -243,6 +275,9 @@ impl Upstreams {
                 self.spools.find(name).filter(|whole| whole.is_authorized(call.path, call.authorization))
         {
             return self.part_of(whole, range.clone(), call).await;
+        }
+        if let Some(part) = part.as_ref().and_then(|(name, range)| self.streams.resume(name, call, range)) {
+            return partial(part.size, part.left.clone(), Source::Streamed(part.into()), call);
         }
         let request = self.request(via, link, call).await;
         let answer = match request {
@@ -279,8 +314,15 @@ impl Upstreams {
             return Ok(answer);
         }
         let Source::Wire(mut body) = answer.body else { return Ok(answer) };
-        let no_room = |error| link.invalid(&format!("ignored the range, and the whole blob cannot be stored: {error}"));
-        let (whole, is_new) = self.spools.begin(name, size).map_err(no_room)?;
+        let counter = self.metrics.bytes.get_or_create(&label(answer.via)).clone();
+        let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
+            Ok(spool) => spool,
+            Err(size) => {
+                tracing::debug!(upstream = link.name, path = call.path, size, "range ignored, and no room to spool");
+                let part = self.streams.begin(name, call, &range, (body, size), counter);
+                return partial(size, part.left.clone(), Source::Streamed(part.into()), call);
+            }
+        };
         whole.authorize(call.path, call.authorization);
         if !is_new {
             // This answer only showed that the caller may read it, too.
@@ -288,7 +330,7 @@ impl Upstreams {
             return self.part_of(whole, range, call).await;
         }
         tracing::debug!(upstream = link.name, path = call.path, ?size, "range ignored; spooling the whole blob");
-        let (kept, counter) = (whole.clone(), self.metrics.bytes.get_or_create(&label(answer.via)).clone());
+        let kept = whole.clone();
         tokio::spawn(async move {
             let why = loop {
                 let bytes = match body.next().await {
@@ -299,8 +341,8 @@ impl Upstreams {
                 counter.inc_by(bytes.len() as u64);
                 let writing = kept.clone();
                 match tokio::task::spawn_blocking(move || writing.push(&bytes)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => break Some(format!("cannot write the spool file: {error}")),
+                    Ok(true) => {}
+                    Ok(false) => break Some("ignored the range, and the whole blob cannot be stored".to_owned()),
                     Err(_) => break Some("this node is shutting down".to_owned()),
                 }
             };
@@ -313,18 +355,7 @@ impl Upstreams {
     async fn part_of(&self, whole: Arc<Spool>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let size = whole.size(call.registry).await?;
         let left = range.start..range.end.min(size);
-        if left.is_empty() {
-            let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
-            return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
-        }
-        let mut headers = HeaderMap::new();
-        headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
-        if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
-            headers.insert(CONTENT_RANGE, value);
-        }
-        let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
-        let (status, body) = (StatusCode::PARTIAL_CONTENT, Source::Spooled { whole, left });
-        Ok(Answer { status, headers, via: Upstream::Registry, registry, path, body })
+        partial(size, left.clone(), Source::Spooled { whole, left }, call)
     }
 
     async fn follow(
@@ -372,6 +403,9 @@ impl Upstreams {
                     request.own_headers.insert(name, value);
                 }
             }
+            if call.confirms {
+                request.own_headers.insert(CONFIRM, HeaderValue::from_static("?"));
+            }
         }
         Ok(request)
     }
@@ -386,6 +420,7 @@ impl Upstreams {
                 left.start += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
                 return Ok(bytes);
             }
+            Source::Streamed(part) => return part.next().await.map_err(|reason| link.invalid(&reason)),
         };
         match body.next().await {
             Ok(Some(bytes)) => {
@@ -414,6 +449,21 @@ impl Upstreams {
         };
         link.ok_or_else(|| UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() })
     }
+}
+
+/// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
+fn partial(size: u64, left: Range<u64>, body: Source, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+    if left.is_empty() {
+        let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
+        return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
+    }
+    let mut headers = HeaderMap::new();
+    headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
+    if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
+        headers.insert(CONTENT_RANGE, value);
+    }
+    let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+    Ok(Answer { status: StatusCode::PARTIAL_CONTENT, headers, via: Upstream::Registry, registry, path, body })
 }
 
 impl Account {

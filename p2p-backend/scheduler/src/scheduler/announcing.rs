@@ -45,7 +45,30 @@ impl Scheduler {
             self.catalog.entry(at.object).remove(at.piece);
             self.uploads.dequeue(at).into_iter().for_each(|id| self.uploads.refuse(&mut self.cx, id, at));
             self.plan_update(at.object, at.group(), true);
+            if self.catalog.get(at.object).have().is_empty() {
+                self.announcements.plan_summary(&mut self.cx);
+            }
         }
+    }
+
+    /// Forgets the pieces of an idle blob to save memory, and tells no peer. The driver restores them before it passes on a request.
+    pub fn set_aside(&mut self, object: Object) {
+        let blob = self.catalog.get(object);
+        let is_in_use = self.downloads.is_active(object)
+            || self.uploads.serves(object)
+            || !self.readers.of(object, |_| true).is_empty();
+        if blob.have().is_empty() || blob.withdrawn.is_some() || is_in_use {
+            return;
+        }
+        self.catalog.entry(object).clear();
+        if self.directory.group_count(object) == 0 {
+            self.untrack(object);
+        }
+    }
+
+    /// Tells the home node that a blob of one group, which may have been set aside, is no longer cached. Follows a `step`.
+    pub fn report_lost(&mut self, object: Object) {
+        self.plan_update(object, 0, true);
     }
 
     /// Reports a change of a group to the home node of the zone, or of the cluster if this node is the zone's.

@@ -4,7 +4,7 @@ use http::{HeaderMap, Method, StatusCode};
 use nydus_scheduler::port::Upstream;
 
 use super::{Call, UpstreamError, Upstreams};
-use nydus_registry::registry::head::{content_range, is_page, length};
+use nydus_registry::registry::head::{CONFIRM, content_range, is_page, length};
 use nydus_registry::registry::{AuthIdentity, RegistryError, is_redirect};
 
 /// The digest of the empty blob, for which some registries send no length.
@@ -68,6 +68,34 @@ impl Upstreams {
             }
         }
         self.probe_at(Upstream::Registry, call).await
+    }
+
+    /// Checks that an upstream has the blob now and accepts the caller. Returns its size, if that is stated.
+    pub(crate) async fn confirm(&self, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let head = Call { method: Method::HEAD, authorizes: true, confirms: true, ..call.clone() };
+        for via in self.mirrors(false) {
+            match self.in_time(via, &head, self.send(via, &head)).await {
+                Ok(answer) if answer.headers.get(CONFIRM).is_some_and(|value| value == "1") => {
+                    return Ok(length(&answer.headers));
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
+            }
+        }
+        let link = self.link(Upstream::Registry, call.registry)?;
+        match self.head(Upstream::Registry, &head, None).await? {
+            HeadResult::Size(size) => return Ok(Some(size)),
+            HeadResult::Authorized => return Ok(None),
+            HeadResult::Inconclusive => {}
+        }
+        // Not through `send`, which would answer from a spool.
+        let first_byte = Call { method: Method::GET, range: Some(0..1), ..head };
+        let answer = async { link.client.fetch(&self.request(Upstream::Registry, link, &first_byte).await?).await };
+        let answer = Box::pin(answer).await.map_err(|error| UpstreamError::of(&link.name, error))?;
+        if is_page(answer.headers()) {
+            return Err(link.invalid("answers with a web page"));
+        }
+        Ok(content_range(answer.headers()).map_or_else(|| length(answer.headers()), |(_, total)| total))
     }
 
     /// A hung mirror must leave the registry time to authorize a caller before the caller times out.

@@ -2,16 +2,15 @@
 //!
 //! Some of them do not send a length either. The response is read once, to its end, into an unlinked file, which serves
 //! all ranges for callers that the registry has authorized. The file is closed after an idle period; by then the pieces
-//! are in the cache.
+//! are in the cache. It counts against the limits of the cache, where the blob must fit twice; `stream` serves the others.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +20,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::UpstreamError;
+use crate::cache::lock;
+use crate::cache::store::{Allocation, Store};
 
 /// How long an idle file is kept.
 const IDLE: Duration = Duration::from_secs(60);
@@ -30,7 +31,7 @@ const PART: u64 = 256 << 10;
 /// Current and recent spools.
 #[derive(Debug)]
 pub(super) struct Spools {
-    dir: PathBuf,
+    store: Option<Arc<Store>>,
     all: Mutex<HashMap<String, Arc<Spool>>>,
     next: AtomicU64,
 }
@@ -38,13 +39,21 @@ pub(super) struct Spools {
 /// A spooled blob.
 #[derive(Debug)]
 pub(super) struct Spool {
-    file: File,
+    /// None once there was no room. The rest of a blob of unknown size is then only counted.
+    file: Mutex<Option<Arc<SpoolFile>>>,
     flow: watch::Sender<Flow>,
     /// The paths and Authorization values that the registry accepted.
     callers: Mutex<Vec<(String, Option<HeaderValue>)>>,
     used: Mutex<Instant>,
     /// Copying into the cache has started.
     taken: AtomicBool,
+}
+
+#[derive(Debug)]
+struct SpoolFile {
+    file: File,
+    store: Arc<Store>,
+    allocation: Allocation,
 }
 
 /// Download progress.
@@ -57,36 +66,54 @@ struct Flow {
     end: Option<Option<String>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Spools {
-    /// Files are made in `dir`, where a stray one is removed at the next start.
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, all: Mutex::default(), next: AtomicU64::new(0) }
+    /// Files are made in the store's directory, where a stray one is removed at the next start.
+    pub(super) fn new(store: Option<Arc<Store>>) -> Self {
+        Self { store, all: Mutex::default(), next: AtomicU64::new(0) }
     }
 
     /// Returns the spool for `name`.
     pub(super) fn find(&self, name: &str) -> Option<Arc<Spool>> {
-        let mut all = lock(&self.all);
-        all.retain(|_, whole| whole.is_usable());
-        let whole = all.get(name)?.clone();
+        let whole = lock(&self.all).get(name).filter(|whole| whole.is_usable())?.clone();
         whole.touch();
         Some(whole)
     }
 
-    /// Creates the file for a blob, of `size` bytes if known.
-    pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<(Arc<Spool>, bool)> {
+    /// Closes the idle spools; with `now`, all that nothing reads or writes.
+    pub(super) fn close_idle(&self, now: bool) {
+        let is_idle = |whole: &Arc<Spool>| lock(&whole.used).elapsed() >= IDLE && whole.flow.borrow().end.is_some();
+        let is_unused = |whole: &Arc<Spool>| Arc::strong_count(whole) == 1 && whole.file().is_some();
+        let closed: Vec<_> =
+            lock(&self.all).extract_if(|_, whole| is_idle(whole) || (now && is_unused(whole))).collect();
+        drop(closed);
+    }
+
+    /// Creates the spool for a response that states `size`, or joins a running one. Without room it fails with the blob's size, if
+    /// that is `expected` or an earlier spool has found it.
+    pub(super) fn begin(
+        &self,
+        name: &str,
+        size: Option<u64>,
+        expected: Option<u64>,
+    ) -> Result<(Arc<Spool>, bool), u64> {
         let mut all = lock(&self.all);
-        if let Some(whole) = all.get(name).filter(|whole| whole.is_usable()) {
-            return Ok((whole.clone(), false));
+        if let Some(whole) = all.get(name) {
+            if whole.is_usable() {
+                return Ok((whole.clone(), false));
+            }
+            if let Some(size) = expected.or(whole.flow.borrow().size).filter(|_| whole.file().is_none()) {
+                return Err(size);
+            }
         }
-        let path = self.dir.join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
-        let file = private::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        std::fs::remove_file(&path)?;
+        let file = self.store.as_ref().filter(|store| store.fits(expected.unwrap_or(0).saturating_mul(2)));
+        let file = file.and_then(|store| {
+            self.create(store).inspect_err(|error| tracing::debug!(%error, "could not create a spool file")).ok()
+        });
+        if let Some(size) = expected.filter(|_| file.is_none()) {
+            return Err(size);
+        }
         let whole = Arc::new(Spool {
-            file,
+            file: Mutex::new(file.map(Arc::new)),
             flow: watch::Sender::new(Flow { size, ..Flow::default() }),
             callers: Mutex::default(),
             used: Mutex::new(Instant::now()),
@@ -94,6 +121,25 @@ impl Spools {
         });
         all.insert(name.to_owned(), whole.clone());
         Ok((whole, true))
+    }
+
+    fn create(&self, store: &Arc<Store>) -> io::Result<SpoolFile> {
+        let path = store.dir().join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
+        let file = private::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        std::fs::remove_file(&path)?;
+        Ok(SpoolFile { file, store: store.clone(), allocation: store.allocation() })
+    }
+}
+
+impl SpoolFile {
+    /// Returns whether there was room.
+    fn write(&self, bytes: &[u8], at: u64) -> bool {
+        let end = at + bytes.len() as u64;
+        let room = self.store.fits(2 * end).then(|| self.store.make_room(bytes.len() as u64)).flatten();
+        let failed = |error: &io::Error| tracing::debug!(%error, "could not write a spool file");
+        let is_written = room.is_some() && self.file.write_all_at(bytes, at).inspect_err(failed).is_ok();
+        self.allocation.set(end);
+        is_written
     }
 }
 
@@ -103,10 +149,14 @@ impl Spool {
         *lock(&self.used) = Instant::now();
     }
 
+    fn file(&self) -> Option<Arc<SpoolFile>> {
+        lock(&self.file).clone()
+    }
+
     fn is_usable(&self) -> bool {
         match self.flow.borrow().end {
             None => true,
-            Some(None) => lock(&self.used).elapsed() < IDLE,
+            Some(None) => lock(&self.used).elapsed() < IDLE && self.file().is_some(),
             Some(Some(_)) => false,
         }
     }
@@ -128,12 +178,15 @@ impl Spool {
         !self.taken.swap(true, Ordering::Relaxed)
     }
 
-    /// Adds the next bytes. Blocks.
-    pub(super) fn push(&self, bytes: &Bytes) -> io::Result<()> {
+    /// Adds the next bytes, and returns whether more are of any use. Blocks.
+    pub(super) fn push(&self, bytes: &Bytes) -> bool {
         let at = self.flow.borrow().got;
-        self.file.write_all_at(bytes, at)?;
+        let is_written = self.file().is_some_and(|file| file.write(bytes, at));
+        if !is_written {
+            *lock(&self.file) = None;
+        }
         self.flow.send_modify(|flow| flow.got = at + bytes.len() as u64);
-        Ok(())
+        is_written || self.flow.borrow().size.is_none()
     }
 
     /// Ends the download, with the reason if it failed.
@@ -175,7 +228,7 @@ impl Spool {
         let (whole, length) = (self.clone(), (got.min(within.end) - within.start).min(PART));
         let reading = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            whole.file.read_exact_at(&mut bytes, within.start)?;
+            whole.file().ok_or(io::ErrorKind::StorageFull)?.file.read_exact_at(&mut bytes, within.start)?;
             io::Result::Ok(Bytes::from(bytes))
         });
         match reading.await {
@@ -197,12 +250,16 @@ fn gone(by: &str) -> UpstreamError {
 mod tests {
     use super::*;
 
+    fn open(dir: &std::path::Path) -> Spools {
+        Spools::new(Some(Store::open(dir, nydus_registry::space::Limits::NONE, Arc::default()).unwrap()))
+    }
+
     #[tokio::test(start_paused = true)]
     async fn spool_expires_only_when_idle() {
         let dir = tempfile::tempdir().unwrap();
-        let spools = Spools::new(dir.path().to_owned());
-        let spool = spools.begin("a", None).unwrap().0;
-        spool.push(&Bytes::from_static(b"hello")).unwrap();
+        let spools = open(dir.path());
+        let spool = spools.begin("a", None, None).unwrap().0;
+        assert!(spool.push(&Bytes::from_static(b"hello")));
         tokio::time::advance(2 * IDLE).await;
         spool.end(None);
         assert!(spools.find("a").is_some());
@@ -211,35 +268,40 @@ mod tests {
         assert!(spools.find("a").is_some());
         tokio::time::advance(IDLE).await;
         assert!(spools.find("a").is_none());
+        let store = spools.store.clone().unwrap();
+        let with_spool = store.used();
+        drop(spool);
+        spools.close_idle(false);
+        assert_eq!(store.used(), with_spool - 5);
     }
 
     #[tokio::test]
     async fn spool_is_readable_during_and_after_download() {
         let dir = tempfile::tempdir().unwrap();
-        let spools = Spools::new(dir.path().to_owned());
-        let whole = spools.begin("a", None).unwrap().0;
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the file has no name");
-        whole.push(&Bytes::from_static(b"hello")).unwrap();
+        let spools = open(dir.path());
+        let whole = spools.begin("a", None, None).unwrap().0;
+        assert_eq!(std::fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0, "the file has no name");
+        assert!(whole.push(&Bytes::from_static(b"hello")));
         assert_eq!(whole.next(1..100, "r").await.unwrap().unwrap(), "ello");
         let (reader, rest) = (whole.clone(), whole.clone());
         let reading = tokio::spawn(async move { reader.next(5..100, "r").await.unwrap() });
         let sized = tokio::spawn(async move { rest.size("r").await.unwrap() });
-        whole.push(&Bytes::from_static(b" you")).unwrap();
+        assert!(whole.push(&Bytes::from_static(b" you")));
         assert_eq!(reading.await.unwrap().unwrap(), " you");
         whole.end(None);
         assert_eq!(sized.await.unwrap(), 9);
         assert_eq!(whole.next(9..9, "r").await.unwrap(), None);
         assert!(spools.find("a").is_some() && spools.find("b").is_none());
-        assert!(!spools.begin("a", None).unwrap().1, "a second answer joins the first");
+        assert!(!spools.begin("a", None, None).unwrap().1, "a second answer joins the first");
         assert!(whole.take() && !whole.take());
     }
 
     #[tokio::test]
     async fn truncated_spool_fails_and_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
-        let spools = Spools::new(dir.path().to_owned());
-        let whole = spools.begin("a", Some(10)).unwrap().0;
-        whole.push(&Bytes::from_static(b"hello")).unwrap();
+        let spools = open(dir.path());
+        let whole = spools.begin("a", Some(10), Some(10)).unwrap().0;
+        assert!(whole.push(&Bytes::from_static(b"hello")));
         assert_eq!(whole.size("r").await.unwrap(), 10);
         whole.end(None);
         assert!(whole.next(5..10, "r").await.unwrap_err().to_string().contains("5 of 10 bytes"));
@@ -249,7 +311,7 @@ mod tests {
     #[test]
     fn spool_serves_only_authorized_callers() {
         let dir = tempfile::tempdir().unwrap();
-        let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap().0;
+        let whole = open(dir.path()).begin("a", None, None).unwrap().0;
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
         whole.authorize("/a", Some(&one));
         assert!(

@@ -1,0 +1,251 @@
+//! The files of the cached blobs: their allocated bytes, and the descriptors of those in use.
+//!
+//! ```text
+//!     blobs/<digest>.data       the blob, with holes; its modification time is that of the last read
+//!     blobs/<digest>.pieces     the piece map
+//!     blobs/<digest>.vouches    the attestations, in a cluster
+//! ```
+//!
+//! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::resource::{Resource, getrlimit};
+use nydus_rafs::Digest;
+use nydus_registry::private;
+
+use super::lock;
+use super::map::Map;
+use super::pieces::PIECE;
+
+/// The map comes first: a start removes data that has no map.
+const EXTENSIONS: [&str; 3] = ["pieces", "vouches", "data"];
+/// Blobs with open files; at most a quarter of the process's descriptors.
+const MAX_OPEN: u64 = 1024;
+
+/// Microseconds since 1970.
+pub(crate) type Stamp = u64;
+
+pub(super) fn stamp(time: SystemTime) -> Stamp {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as Stamp
+}
+
+/// Returns the allocated bytes of a file; 0 if it is missing.
+pub(super) fn allocated(path: &Path) -> u64 {
+    path.symlink_metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+/// Whether the process or the system has no descriptor left.
+pub(super) fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
+}
+
+/// The directory `blobs/`.
+#[derive(Debug)]
+pub(crate) struct BlobDir {
+    pub(super) path: PathBuf,
+    /// Bytes of ready pieces.
+    pub(super) cached: AtomicU64,
+    /// Allocated bytes of the blobs and spools.
+    pub(super) allocated: AtomicU64,
+    /// Set when a file turns out to be deleted.
+    pub(super) lost_files: AtomicBool,
+    open: Mutex<HashMap<Digest, Arc<OpenFiles>>>,
+    max_open: usize,
+    epoch: (Instant, Stamp),
+}
+
+impl BlobDir {
+    pub(super) fn new(path: PathBuf) -> Arc<Self> {
+        let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
+        let max_open = (descriptors / 8).clamp(1, MAX_OPEN) as usize;
+        let (cached, allocated, lost_files, open) = Default::default();
+        let epoch = (Instant::now(), stamp(SystemTime::now()));
+        Arc::new(Self { path, cached, allocated, lost_files, open, max_open, epoch })
+    }
+
+    /// Returns the time, which never goes back while the process runs.
+    pub(super) fn now(&self) -> Stamp {
+        self.epoch.1 + self.epoch.0.elapsed().as_micros() as Stamp
+    }
+
+    pub(super) fn file(&self, digest: &Digest, extension: &str) -> PathBuf {
+        self.path.join(format!("{digest}.{extension}"))
+    }
+
+    /// Closes the files of the blobs that were last read before `time`. A running read keeps its own reference.
+    pub(super) fn close_older(&self, time: Stamp) {
+        let closed: Vec<_> = lock(&self.open).extract_if(|_, files| files.last_read() < time).collect();
+        drop(closed);
+    }
+
+    /// Whether an open file was deleted, and so takes space that nobody can see.
+    pub(super) fn holds_deleted(&self) -> bool {
+        let open: Vec<_> = lock(&self.open).values().cloned().collect();
+        open.iter().any(|files| files.data.metadata().is_ok_and(|found| found.nlink() == 0))
+    }
+
+    /// Removes the files of a blob.
+    pub(super) fn remove(&self, digest: &Digest) {
+        for path in EXTENSIONS.map(|extension| self.file(digest, extension)) {
+            if let Err(error) = std::fs::remove_file(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(path = %path.display(), %error, "could not remove a cache file; check the disk of data_dir");
+            }
+        }
+    }
+}
+
+/// The descriptors of a blob.
+#[derive(Debug)]
+pub(super) struct OpenFiles {
+    pub(super) data: File,
+    /// None for a blob of one piece.
+    pub(super) map: Option<File>,
+    last_read: Arc<AtomicU64>,
+}
+
+impl OpenFiles {
+    fn last_read(&self) -> Stamp {
+        self.last_read.load(Ordering::Relaxed)
+    }
+
+    /// Frees the blocks of these pieces.
+    pub(super) fn punch(&self, pieces: Range<u64>) -> io::Result<()> {
+        let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        let bytes = |pieces: u64| i64::try_from(pieces * PIECE).map_err(io::Error::other);
+        Ok(fallocate(&self.data, flags, bytes(pieces.start)?, bytes(pieces.end - pieces.start)?)?)
+    }
+}
+
+impl Drop for OpenFiles {
+    fn drop(&mut self) {
+        if let Err(error) = self.data.set_modified(SystemTime::UNIX_EPOCH + Duration::from_micros(self.last_read())) {
+            tracing::debug!(%error, "could not record when a blob was last read");
+        }
+    }
+}
+
+/// The files of one blob, which exist from its first piece to its last.
+#[derive(Debug)]
+pub(super) struct BlobFiles {
+    pub(super) dir: Arc<BlobDir>,
+    digest: Digest,
+    size: u64,
+    /// Held while the files are opened, measured or removed.
+    exist: Mutex<bool>,
+    allocated: AtomicU64,
+    pub(super) last_read: Arc<AtomicU64>,
+}
+
+impl BlobFiles {
+    /// `found` are the allocated bytes of existing files, which the directory counts already.
+    pub(super) fn new(dir: Arc<BlobDir>, digest: Digest, size: u64, found: Option<u64>, last_read: Stamp) -> Self {
+        let (exist, allocated) = (Mutex::new(found.is_some()), AtomicU64::new(found.unwrap_or(0)));
+        Self { dir, digest, size, exist, allocated, last_read: Arc::new(last_read.into()) }
+    }
+
+    pub(super) fn allocated(&self) -> u64 {
+        self.allocated.load(Ordering::Relaxed)
+    }
+
+    /// Returns the descriptors if they are open; never blocks.
+    pub(super) fn if_open(&self) -> Option<Arc<OpenFiles>> {
+        lock(&self.dir.open).get(&self.digest).cloned()
+    }
+
+    /// Opens the files; with `create`, also if there are none yet. Blocks.
+    pub(super) fn open(&self, create: bool) -> io::Result<Arc<OpenFiles>> {
+        let mut exist = lock(&self.exist);
+        if let Some(files) = self.if_open() {
+            return Ok(files);
+        }
+        if !*exist && !create {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let opened = match self.open_anew(!*exist) {
+            Err(error) if lacks_descriptors(&error) => {
+                self.dir.close_older(Stamp::MAX);
+                self.open_anew(!*exist)
+            }
+            opened => opened,
+        };
+        let files = Arc::new(opened.inspect_err(|error| {
+            self.dir.lost_files.fetch_or(error.kind() == io::ErrorKind::NotFound, Ordering::Relaxed);
+            if !*exist {
+                self.dir.remove(&self.digest);
+            }
+        })?);
+        *exist = true;
+        let mut open = lock(&self.dir.open);
+        let oldest = || open.iter().min_by_key(|(_, files)| files.last_read()).map(|(digest, _)| *digest);
+        let closed = (open.len() >= self.dir.max_open).then(oldest).flatten().and_then(|digest| open.remove(&digest));
+        open.insert(self.digest, files.clone());
+        drop(open);
+        drop(closed);
+        Ok(files)
+    }
+
+    fn open_anew(&self, create: bool) -> io::Result<OpenFiles> {
+        let open = |extension| {
+            let path = self.dir.file(&self.digest, extension);
+            private::options().read(true).write(true).create(create).truncate(create).open(path)
+        };
+        let map = (self.size > PIECE).then(|| open("pieces")).transpose()?;
+        let data = open("data")?;
+        if create {
+            data.set_len(self.size)?;
+            map.iter().try_for_each(|map| Map::create(map, &self.digest, self.size))?;
+        }
+        Ok(OpenFiles { data, map, last_read: self.last_read.clone() })
+    }
+
+    pub(super) fn close(&self) {
+        let closed = lock(&self.dir.open).remove(&self.digest);
+        drop(closed);
+    }
+
+    /// Counts the allocated bytes again. They are at least `written`: some file systems report new blocks only after a flush.
+    pub(super) fn measure(&self, written: u64) {
+        let exist = lock(&self.exist);
+        let found = EXTENSIONS.iter().map(|extension| allocated(&self.dir.file(&self.digest, extension)));
+        self.count(if *exist { found.sum::<u64>().max(written) } else { 0 });
+    }
+
+    fn count(&self, now: u64) {
+        let before = self.allocated.swap(now, Ordering::Relaxed);
+        self.dir.allocated.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// Whether something else has deleted one of them.
+    pub(super) fn are_deleted(&self) -> bool {
+        let exist = lock(&self.exist);
+        let is_missing = |extension| matches!(self.dir.file(&self.digest, extension).try_exists(), Ok(false));
+        let is_unlinked = |files: Arc<OpenFiles>| files.data.metadata().is_ok_and(|found| found.nlink() == 0);
+        *exist
+            && (is_missing("data")
+                || (self.size > PIECE && is_missing("pieces"))
+                || self.if_open().is_some_and(is_unlinked))
+    }
+
+    /// Closes them and no longer counts them; with `unlink`, also removes them.
+    pub(super) fn release(&self, unlink: bool) {
+        let mut exist = lock(&self.exist);
+        if std::mem::take(&mut *exist) && unlink {
+            self.dir.remove(&self.digest);
+        }
+        self.close();
+        self.count(0);
+    }
+}

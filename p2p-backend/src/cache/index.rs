@@ -1,0 +1,142 @@
+//! The index of the cached blobs.
+//!
+//! A cache can hold millions of small blobs. So an idle blob of one piece is *asleep*: it has a few numbers here, and the scheduler
+//! knows nothing of it. It is compared with its digest when it wakes.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use nydus_rafs::Digest;
+use nydus_registry::private;
+
+use super::blob::Blob;
+use super::files::{BlobDir, Stamp, stamp};
+use super::pieces::PIECE;
+
+/// Idle small blobs that stay awake.
+pub(super) const MAX_AWAKE: usize = 1024;
+
+/// A blob's files as they were last seen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Summary {
+    pub(super) size: u64,
+    pub(super) allocated: u64,
+    pub(super) last_read: Stamp,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    pub(super) awake: HashMap<Digest, Arc<Blob>>,
+    pub(super) asleep: HashMap<Digest, Summary>,
+}
+
+impl Index {
+    /// Lists the directory, counts its blobs into it, and removes stray files. Blocks.
+    pub(super) fn load(dir: &Arc<BlobDir>) -> io::Result<Self> {
+        let mut found = HashMap::<Digest, Summary>::new();
+        for entry in std::fs::read_dir(&dir.path)? {
+            let entry = entry?;
+            let (name, metadata) = (entry.file_name(), entry.metadata());
+            let Ok(metadata) = metadata else { continue };
+            if metadata.mode() & 0o077 != 0 {
+                private::tighten(&entry.path());
+            }
+            let parts = name.to_str().and_then(|name| name.split_once('.'));
+            match parts.and_then(|(stem, extension)| Some((stem.parse().ok()?, extension))) {
+                Some((digest, extension @ ("data" | "pieces" | "vouches"))) => {
+                    let summary = found.entry(digest).or_default();
+                    summary.allocated += metadata.blocks() * 512;
+                    if extension == "data" {
+                        summary.size = metadata.len();
+                        summary.last_read = metadata.modified().map_or(0, stamp).min(dir.now());
+                    }
+                }
+                // The cache id belongs to the node's identity.
+                _ if name == "id" => {}
+                _ => remove_stray(&entry.path()),
+            }
+        }
+        let mut awake = HashMap::new();
+        found.retain(|digest, summary| {
+            let is_small = (1..=PIECE).contains(&summary.size);
+            if is_small {
+                dir.cached.fetch_add(summary.size, Ordering::Relaxed);
+                dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);
+            } else if let Some(blob) = Blob::reopen(dir, *digest, *summary) {
+                awake.insert(*digest, Arc::new(blob));
+            } else {
+                dir.remove(digest);
+            }
+            is_small
+        });
+        Ok(Self { awake, asleep: found })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.awake.len() + self.asleep.len()
+    }
+
+    pub(super) fn digests(&self) -> Vec<Digest> {
+        self.awake.keys().chain(self.asleep.keys()).copied().collect()
+    }
+
+    /// Takes out a sleeping blob; with `unlink`, also its files.
+    pub(super) fn remove_asleep(&mut self, dir: &BlobDir, digest: &Digest, unlink: bool) -> Option<Summary> {
+        let summary = self.asleep.remove(digest)?;
+        // Under the index's lock: the same blob may come back as new files of the same names.
+        if unlink {
+            dir.remove(digest);
+        }
+        dir.cached.fetch_sub(summary.size, Ordering::Relaxed);
+        dir.allocated.fetch_sub(summary.allocated, Ordering::Relaxed);
+        Some(summary)
+    }
+
+    /// Takes out a blob that nothing uses and that has no pieces; returns whether it did.
+    pub(super) fn remove_if_empty(&mut self, digest: &Digest) -> bool {
+        let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_empty()) else { return false };
+        blob.clear(true);
+        // That its mirrors sent wrong bytes has to be remembered.
+        !blob.registry_only.load(Ordering::Relaxed) && self.awake.remove(digest).is_some()
+    }
+
+    /// Removes the empty blobs, and puts surplus small ones to sleep if they were last read before `time`. Returns both.
+    pub(super) fn shrink(&mut self, time: Stamp) -> Vec<Digest> {
+        let (mut removed, mut small) = (Vec::new(), Vec::new());
+        for (digest, blob) in self.awake.iter().filter(|(_, blob)| blob.is_idle()) {
+            if blob.is_empty() {
+                removed.push(*digest);
+            } else if blob.is_small() && blob.proved() {
+                small.push((blob.summary().last_read, *digest));
+            }
+        }
+        removed.retain(|digest| self.remove_if_empty(digest));
+        if small.len() > MAX_AWAKE {
+            small.sort_unstable_by_key(|(last_read, _)| std::cmp::Reverse(*last_read));
+            for (_, digest) in small.drain(MAX_AWAKE..).filter(|(last_read, _)| *last_read < time) {
+                self.asleep.extend(self.awake.remove(&digest).map(|blob| (digest, blob.fall_asleep())));
+                removed.push(digest);
+            }
+        }
+        if !removed.is_empty() {
+            self.awake.shrink_to(2 * self.awake.len());
+        }
+        if self.asleep.capacity() > 8 * (self.asleep.len() + 16) {
+            self.asleep.shrink_to_fit();
+        }
+        removed
+    }
+}
+
+fn remove_stray(path: &Path) {
+    tracing::debug!(path = %path.display(), "removing a stray file from the cache");
+    if let Err(error) = std::fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(path = %path.display(), %error, "could not remove a stray file");
+    }
+}

@@ -1,0 +1,235 @@
+//! Keeps the cache within its limits.
+//!
+//! Every write measures the disk, because other programs fill it too. Eviction looks at all pieces, and so frees a batch at a time.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use nydus_rafs::Digest;
+use nydus_registry::private;
+use nydus_registry::space::{Budget, Disk};
+
+use super::{Pin, Store};
+use crate::cache::eviction::{Candidate, Load, choose, fits};
+use crate::cache::files::BlobDir;
+use crate::cache::lock;
+use crate::cache::pieces::{Claim, PieceSource};
+
+/// A batch is this fraction of the cache, up to this many bytes.
+const BATCH: (u64, u64) = (32, 64 << 20);
+/// The block size of common file systems.
+const BLOCK: u64 = 4096;
+/// Evictions for one piece that does not fit on the disk.
+const FULL_DISK_TRIES: u32 = 3;
+
+fn batch(size: u64) -> u64 {
+    (size / BATCH.0).min(BATCH.1)
+}
+
+/// The last measurement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Space {
+    pub(super) disk: Disk,
+    pub(super) budget: Budget,
+}
+
+impl Store {
+    /// Returns the allocated bytes of the data directory.
+    pub(crate) fn used(&self) -> u64 {
+        self.dir.allocated.load(Ordering::Relaxed) + self.overhead.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that may be cached for good; never blocks.
+    pub(crate) fn room(&self) -> u64 {
+        let Space { disk, budget } = *lock(&self.space);
+        let room = budget.soft.min(self.used().saturating_add(disk.available));
+        if self.data_dir.is_locked() { room } else { 0 }
+    }
+
+    /// Whether this many bytes can be cached at once.
+    pub(crate) fn fits(&self, size: u64) -> bool {
+        fits(size, self.room())
+    }
+
+    /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
+    pub(crate) fn is_short_of_disk(&self, more: u64) -> bool {
+        let disk = lock(&self.space).disk;
+        Disk { available: disk.available.saturating_sub(more), ..disk }.is_below(self.limits.keep_free)
+    }
+
+    /// Measures the disk; the last measurement stands if the directory is gone. Blocks.
+    pub(super) fn measure(&self) -> Space {
+        let used = self.used();
+        let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
+        let mut space = lock(&self.space);
+        if let Ok(disk) = disk {
+            *space = Space { disk, budget: self.limits.budget(disk, used) };
+        }
+        *space
+    }
+
+    /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it. Blocks.
+    pub(crate) fn keep(&self, pin: &Pin, mut claim: Claim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
+        let length = pin.length(claim.piece());
+        if lock(&self.evicted).remove(&pin.digest(), claim.piece()) {
+            self.metrics.refetched.inc_by(length);
+        }
+        // A block each for the map, the attestations and the extents.
+        let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { 3 * BLOCK };
+        let Some(_room) = self.make_room(cost) else {
+            claim.pass();
+            return Ok(false);
+        };
+        let mut tries = 0..FULL_DISK_TRIES;
+        loop {
+            let Err((returned, error)) = pin.commit(claim, source, &also) else { return Ok(true) };
+            claim = returned;
+            if !(private::is_full(&error) && tries.next().is_some() && self.give_up(cost)) {
+                claim.pass();
+                return if private::is_full(&error) { Ok(false) } else { Err(error) };
+            }
+        }
+    }
+
+    /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be written.
+    pub(crate) fn make_room(&self, bytes: u64) -> Option<Reservation> {
+        let _alone = lock(&self.evicting);
+        (self.data_dir.is_locked() && self.enforce(bytes)).then(|| {
+            self.reserved.fetch_add(bytes, Ordering::Relaxed);
+            Reservation { reserved: self.reserved.clone(), bytes }
+        })
+    }
+
+    /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
+    pub(super) fn enforce(&self, more: u64) -> bool {
+        let Space { disk, budget } = self.measure();
+        if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
+            return false;
+        }
+        // In this order: a piece is counted as used before its reservation ends.
+        let needed = || more + self.reserved.load(Ordering::SeqCst) + self.used();
+        let is_critical = disk.is_below(self.limits.min_free) && needed() > budget.hard;
+        if needed() > budget.soft {
+            let slack = if more > 0 { batch(budget.soft) } else { 0 };
+            let took_used = self.evict(needed(), budget, slack, |_| true).1;
+            let is_for_disk = self.limits.quota.is_none_or(|quota| budget.hard < quota);
+            if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
+                    "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
+                );
+            }
+        } else if !self.is_short_of_disk(2 * batch(disk.size)) {
+            self.warned.store(false, Ordering::Relaxed);
+        }
+        needed() <= budget.hard
+    }
+
+    /// Evicts a batch after ENOSPC, so that the cache replaces its oldest pieces. Returns whether it could.
+    fn give_up(&self, bytes: u64) -> bool {
+        let _alone = lock(&self.evicting);
+        let used = self.used();
+        let most = used.saturating_sub(bytes);
+        self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true).0 > 0
+    }
+
+    /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.
+    pub(super) fn evict(
+        &self,
+        used: u64,
+        budget: Budget,
+        slack: u64,
+        selects: impl Fn(&Digest) -> bool,
+    ) -> (u64, bool) {
+        let (mut candidates, mut load) = (Vec::new(), Load { used, oversized: 0 });
+        let index = self.index();
+        let awake: Vec<_> = index.awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {
+            let (last_read, digest, bytes) = (blob.last_read, *digest, blob.allocated);
+            candidates.push(Candidate { last_read, digest, piece: 0, bytes, is_oversized: false, is_in_use: false });
+        }
+        drop(index);
+        for blob in awake {
+            let (digest, allocated) = (blob.digest(), blob.summary().allocated);
+            let (is_oversized, is_in_use) = (!fits(blob.size(), budget.hard), blob.is_pinned());
+            load.oversized += if is_oversized { allocated } else { 0 };
+            if is_oversized || !is_in_use || used > budget.hard {
+                candidates.extend(blob.evictable().into_iter().map(|(piece, last_read)| {
+                    let bytes = if blob.is_small() { allocated } else { blob.length(piece).next_multiple_of(BLOCK) };
+                    Candidate { last_read, digest, piece, bytes, is_oversized, is_in_use }
+                }));
+            }
+        }
+        let (mut by_blob, mut took_used) = (BTreeMap::<Digest, Vec<u64>>::new(), false);
+        for candidate in choose(candidates, load, budget, slack) {
+            by_blob.entry(candidate.digest).or_default().push(candidate.piece);
+            took_used |= candidate.is_in_use;
+        }
+        let freed = by_blob.into_iter().map(|(digest, pieces)| self.evict_from(digest, pieces)).sum();
+        self.report();
+        (freed, took_used)
+    }
+
+    /// Returns the freed bytes.
+    fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
+        let note = |pieces: &[u64], bytes: u64| {
+            self.metrics.evicted.inc_by(bytes);
+            pieces.iter().for_each(|piece| lock(&self.evicted).insert(&digest, *piece));
+            self.notify(digest, pieces.to_vec());
+        };
+        let asleep = self.index().remove_asleep(&self.dir, &digest, true);
+        if let Some(blob) = asleep {
+            note(&[0], blob.size);
+            self.metrics.evictions.inc();
+            return blob.allocated;
+        }
+        let Some(pin) = self.held(&digest) else { return 0 };
+        pieces.sort_unstable();
+        let freed = pin.evict(&pieces, |gone| note(gone, gone.iter().map(|piece| pin.length(*piece)).sum()));
+        tracing::debug!(blob = %digest, pieces = pieces.len(), freed, "evicted");
+        self.metrics.evictions.inc_by(pin.is_empty().into());
+        drop(pin);
+        self.remove_if_empty(digest);
+        freed
+    }
+
+    /// Starts to count the bytes of a file that is not a blob's.
+    pub(crate) fn allocation(&self) -> Allocation {
+        Allocation { dir: self.dir.clone(), bytes: AtomicU64::new(0) }
+    }
+}
+
+/// Room for bytes that are being written; released on drop.
+#[derive(Debug)]
+#[must_use = "dropping the reservation releases it"]
+pub(crate) struct Reservation {
+    reserved: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.bytes, Ordering::SeqCst);
+    }
+}
+
+/// Bytes on the disk that count as used until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Allocation {
+    dir: Arc<BlobDir>,
+    bytes: AtomicU64,
+}
+
+impl Allocation {
+    pub(crate) fn set(&self, bytes: u64) {
+        self.dir.allocated.fetch_add(bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed)), Ordering::Relaxed);
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

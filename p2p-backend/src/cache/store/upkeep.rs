@@ -1,0 +1,129 @@
+//! What the store does every second: it follows the disk, lets go of idle blobs, and recovers from deleted files.
+
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+
+use nydus_rafs::Digest;
+
+use super::{Store, StoreError};
+use crate::cache::files::Stamp;
+use crate::cache::index::Index;
+use crate::cache::lock;
+
+/// How long after its last read a blob's files are closed, and after which it may fall asleep.
+const IDLE: Stamp = 3_000_000;
+/// Blobs whose files are looked for in each round; `rm blobs/*` takes them too.
+const SAMPLE: usize = 4;
+
+/// The state of the data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Condition {
+    Intact,
+    /// Found deleted. It is made again in the next round, so that a running `rm -r` can finish.
+    Deleted,
+    /// Files were deleted, and the directory is in order again.
+    Restored,
+    /// It cannot be made or locked at the moment.
+    Unusable,
+    /// It is gone, and this process may not make it.
+    Forbidden,
+}
+
+impl Store {
+    /// Runs a round; `before` is the result of the last one. Blocks.
+    pub(crate) fn tend(&self, before: Condition) -> Condition {
+        let _alone = lock(&self.evicting);
+        let mut condition = match self.data_dir.is_intact() {
+            true => Condition::Intact,
+            false if matches!(before, Condition::Intact | Condition::Restored) => Condition::Deleted,
+            false => self.set_up_again(before),
+        };
+        let is_suspect = self.dir.lost_files.swap(false, Ordering::Relaxed) || self.seems_deleted();
+        if (is_suspect || condition != Condition::Intact) && self.drop_deleted() && condition == Condition::Intact {
+            condition = Condition::Restored;
+        }
+        let idle_since = self.dir.now().saturating_sub(IDLE);
+        self.dir.close_older(idle_since);
+        let removed = self.index().shrink(idle_since);
+        removed.into_iter().for_each(|digest| self.notify(digest, Vec::new()));
+        self.overhead.store(self.data_dir.overhead(), Ordering::Relaxed);
+        if self.data_dir.is_locked() {
+            self.enforce(0);
+        }
+        self.report();
+        condition
+    }
+
+    /// Locks the directory, and at the first success loads its blobs.
+    pub(super) fn set_up(&self) -> Result<(), StoreError> {
+        self.data_dir.set_up()?;
+        if !self.is_loaded.load(Ordering::Relaxed) {
+            let Index { awake, asleep } = Index::load(&self.dir).map_err(StoreError::at(&self.dir.path))?;
+            let mut index = self.index();
+            // Blobs that are passing through have no files.
+            let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
+            for (digest, blob) in passing {
+                index.remove_asleep(&self.dir, &digest, true);
+                index.awake.insert(digest, blob).inspect(|loaded| _ = loaded.clear(true));
+            }
+            self.is_loaded.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn set_up_again(&self, before: Condition) -> Condition {
+        let Err(error) = self.set_up() else {
+            tracing::info!(path = %self.data_dir.path.display(), "the cache directory was made again");
+            return Condition::Restored;
+        };
+        if before == Condition::Deleted {
+            tracing::warn!(%error, "cannot make the cache directory again; serving reads without the cache");
+        }
+        match error {
+            StoreError::Taken { .. } => {
+                // Files of these names are now the other process's.
+                let digests = self.index().digests();
+                digests.into_iter().for_each(|digest| self.forget_files(digest, false));
+                Condition::Unusable
+            }
+            StoreError::Io { source, .. } => match source.kind() {
+                ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied | ErrorKind::NotFound => {
+                    Condition::Forbidden
+                }
+                _ => Condition::Unusable,
+            },
+        }
+    }
+
+    fn is_deleted(&self, digest: &Digest) -> bool {
+        let blob = self.index().awake.get(digest).cloned();
+        match blob {
+            Some(blob) => blob.is_deleted(),
+            None => matches!(self.dir.file(digest, "data").try_exists(), Ok(false)) && self.is_asleep(digest),
+        }
+    }
+
+    fn seems_deleted(&self) -> bool {
+        let index = self.index();
+        let sample: Vec<_> = index.awake.keys().take(SAMPLE).chain(index.asleep.keys().take(SAMPLE)).copied().collect();
+        drop(index);
+        sample.iter().any(|digest| self.is_deleted(digest)) || self.dir.holds_deleted()
+    }
+
+    /// Drops the blobs whose files something else has deleted; returns whether there were any.
+    fn drop_deleted(&self) -> bool {
+        let mut deleted = self.index().digests();
+        deleted.retain(|digest| self.is_deleted(digest));
+        deleted.iter().for_each(|digest| self.forget_files(*digest, true));
+        if !deleted.is_empty() {
+            tracing::warn!(path = %self.dir.path.display(), blobs = deleted.len(), "cache files were deleted; their blobs are fetched again");
+        }
+        !deleted.is_empty()
+    }
+
+    fn forget_files(&self, digest: Digest, unlink: bool) {
+        let asleep = self.index().remove_asleep(&self.dir, &digest, unlink);
+        let pieces = asleep.map(|_| vec![0]).or_else(|| Some(self.held(&digest)?.clear(unlink)));
+        pieces.into_iter().filter(|pieces| !pieces.is_empty()).for_each(|pieces| self.notify(digest, pieces));
+    }
+}
