@@ -4,7 +4,7 @@
 //! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], and the documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,limits`: the parts to run.
+//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,many_blobs,reboot,failover,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -21,6 +21,7 @@ mod failover;
 mod fixture;
 mod idle;
 mod limits;
+mod many_blobs;
 mod reboot;
 mod series;
 mod starts;
@@ -65,8 +66,8 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 9] =
-        ["starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "limits"];
+    const PARTS: [&str; 10] =
+        ["many_blobs", "starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "limits"];
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
@@ -79,6 +80,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"crowds") {
         crowds::run(fixture::rounds()?, &interrupted).await?;
     }
+    if parts.contains(&"many_blobs") {
+        many_blobs::run()?;
+    }
     if parts.contains(&"reboot") {
         reboot::run(fixture::rounds()?).await?;
     }
@@ -88,8 +92,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"limits") {
         limits::run(fixture::rounds()?).await?;
     }
-    let parts: Vec<&str> =
-        parts.into_iter().filter(|part| !["swarm", "crowds", "reboot", "failover", "limits"].contains(part)).collect();
+    let parts: Vec<&str> = parts
+        .into_iter()
+        .filter(|part| !["swarm", "crowds", "many_blobs", "reboot", "failover", "limits"].contains(part))
+        .collect();
     if parts.is_empty() {
         return Ok(());
     }

@@ -159,7 +159,7 @@ impl Cluster {
         let config = dir.join("p2p.toml");
         let text = format!(
             "listen = \"{address}:4001\"\nhealth_listen = \"{address}:4003\"\nmetrics_listen = \"{address}:4002\"\n\
-             data_dir = \"{}/data\"\ndefault_registry = \"{public}\"\nlog_level = \"{}\"\n\
+             data_dir = \"{}/data\"\nkeep_free = \"0%\"\ndefault_registry = \"{public}\"\nlog_level = \"{}\"\n\
              [[registry]]\nname = \"{public}\"\nurl = \"http://{public}\"\n\
              [[registry]]\nname = \"{private}\"\nca_files = [{:?}]\n",
             dir.display(),

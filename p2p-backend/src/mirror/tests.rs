@@ -2,6 +2,7 @@
 
 mod auth;
 mod disk;
+mod limits;
 mod origin;
 mod priority;
 mod quirks;
@@ -32,6 +33,24 @@ fn random_bytes(size: usize, seed: u64) -> Vec<u8> {
     bytes
 }
 
+/// A small file system, mounted until dropped.
+struct Tmpfs<'p>(&'p Path);
+
+impl<'p> Tmpfs<'p> {
+    /// None if the test has to be skipped.
+    fn mount(at: &'p Path, options: &str) -> Option<Self> {
+        let mounted = nix::mount::mount(Some("tmpfs"), at, Some("tmpfs"), nix::mount::MsFlags::empty(), Some(options));
+        let skip = |error| nydus_test_support::needs::skip(format_args!("permission to mount a tmpfs ({error})"));
+        mounted.map_err(skip).ok().map(|()| Self(at))
+    }
+}
+
+impl Drop for Tmpfs<'_> {
+    fn drop(&mut self) {
+        nix::mount::umount2(self.0, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    }
+}
+
 /// A mirror with its own data directory.
 struct Node {
     at: SocketAddr,
@@ -60,9 +79,13 @@ impl Node {
     }
 
     async fn with(config: Config, registry: String) -> Self {
+        Self::with_extra(config, ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap(), registry).await
+    }
+
+    async fn with_extra(config: Config, extra: ExtraConfig, registry: String) -> Self {
         let mut tries = 0..500;
         let mirror = loop {
-            match Mirror::open(config.clone()).await {
+            match Mirror::open_with(config.clone(), extra.clone()).await {
                 Ok(mirror) => break mirror,
                 // The previous mirror may still hold the lock; a process would have exited.
                 Err(MirrorError::Store(StoreError::Taken { .. })) if tries.next().is_some() => {
@@ -275,7 +298,8 @@ async fn health_ignores_registry_outage() {
     let healthy =
         async || node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap().status().as_u16();
     assert_eq!(healthy().await, 200);
-    std::fs::remove_dir_all(dir.path()).unwrap();
+    std::fs::remove_file(dir.path().join("healthy")).unwrap();
+    std::fs::create_dir(dir.path().join("healthy")).unwrap();
     assert_eq!(healthy().await, 503);
 }
 

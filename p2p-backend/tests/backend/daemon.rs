@@ -73,7 +73,7 @@ pub(crate) fn config(dir: &Path, registry: &str) -> std::path::PathBuf {
     let path = dir.join("config.toml");
     let text = format!(
         "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-         data_dir = \"{}/data\"\ndefault_registry = \"{registry}\"\n\
+         data_dir = \"{}/data\"\nkeep_free = \"0%\"\ndefault_registry = \"{registry}\"\n\
          [[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
         dir.display()
     );

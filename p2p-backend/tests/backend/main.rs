@@ -14,6 +14,7 @@ mod daemon;
 mod deadlines;
 mod dns;
 mod docker_registry;
+mod eviction;
 mod hostile;
 mod http2;
 mod joining;

@@ -41,7 +41,7 @@ impl Node {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let text = format!(
             "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-             data_dir = \"{dir}/data\"\ndefault_registry = \"{registry}\"\n\
+             data_dir = \"{dir}/data\"\nkeep_free = \"0%\"\ndefault_registry = \"{registry}\"\n\
              log_level = \"info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace\"\n\
              [[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n\
              [swarm]\nlisten = \"127.0.0.1:0\"\ngossip_listen = \"127.0.0.1:0\"\ncluster_key_file = \"{dir}/key\"\nseeds = [{seeds}]\n\

@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -311,32 +310,6 @@ fn misconfigured_nodes_log_fix_and_read_alone() {
         assert!(node.get(&path) == (200, content.to_vec()));
         assert!(!node.log().contains(&hex::encode([7; 32])) && !node.log().contains(&hex::encode([8; 32])));
     }
-}
-
-#[test]
-fn nearly_full_cache_withdraws_and_keeps_serving() {
-    let registries: Vec<(Registry, String, Arc<Vec<u8>>)> = (0..4)
-        .map(|number| {
-            let content = random_bytes(6_000_000 + number);
-            (Registry::start(content.clone()), blob("some/repo", &content), content)
-        })
-        .collect();
-    let names: Vec<String> = registries.iter().map(|(registry, ..)| registry.name.clone()).collect();
-    let mut small = Node::start(&names[0], 7, &[]);
-    let more = names[1..].iter().map(|name| format!("[[registry]]\nname = \"{name}\"\nurl = \"http://{name}\"\n"));
-    small.configure("listen = \"127.0.0.1:0\"\nhealth", "quota = \"16MiB\"\nlisten = \"127.0.0.1:0\"\nhealth");
-    small.configure("[swarm]", &format!("{}[swarm]", more.collect::<String>()));
-    for round in 0..2 {
-        for (registry, path, content) in &registries {
-            let headers = format!("X-Dragonfly-Registry: {}\r\n", registry.name);
-            let (status, bytes) = ask(&small.listen, "GET", path, &headers).unwrap();
-            assert!(status == 200 && bytes == **content, "round {round}");
-        }
-    }
-    // Usage above 90 % is evicted, ten seconds after the eviction notice.
-    let limit = (16 << 20) * 9 / 10;
-    until(small.dir.path(), || (small.metric("nydus_p2p_disk_usage_bytes") <= limit).then_some(()));
-    assert!(small.metric("nydus_p2p_disk_usage_bytes") > 0);
 }
 
 /// Runs `swarm forget` for a blob on `node`.

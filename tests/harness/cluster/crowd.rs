@@ -139,7 +139,7 @@ impl Crowd {
         let (data, key) = (dir.join("data"), self.scratch.path().join("cluster.key"));
         let seeds = [0, 1].map(|seed| self.net.address(seed).to_string());
         let config = format!(
-            "data_dir = {data:?}\ndefault_registry = {host:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n\
+            "data_dir = {data:?}\nkeep_free = \"0%\"\ndefault_registry = {host:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n\
              [swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\nzone = {zone:?}\n"
         );
         std::fs::create_dir_all(&dir)?;

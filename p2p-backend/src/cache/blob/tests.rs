@@ -1,8 +1,13 @@
 //! Claims, persistence across restarts, and detection of corruption.
 
+use std::fs::OpenOptions;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
 use sha2::Digest as _;
 
 use super::*;
+use crate::cache::index::Index;
 use crate::cache::inflight::{End, FetchGroup, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::transfer::upstream::UpstreamError;
@@ -19,15 +24,13 @@ fn digest() -> Digest {
 
 struct Fixture {
     dir: tempfile::TempDir,
-    usage: Arc<AtomicU64>,
     blob: Arc<Blob>,
 }
 
 fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let usage = Arc::new(AtomicU64::new(0));
-    let blob = Arc::new(Blob::create(dir.path(), digest(), SIZE, usage.clone()));
-    Fixture { dir, usage, blob }
+    let blob = Arc::new(Blob::create(&BlobDir::new(dir.path().to_owned()), digest(), SIZE));
+    Fixture { dir, blob }
 }
 
 impl Fixture {
@@ -38,8 +41,9 @@ impl Fixture {
     }
 
     fn reopened(&self) -> Option<Arc<Blob>> {
-        self.usage.store(0, Ordering::Relaxed);
-        Blob::reopen(self.dir.path(), digest(), self.usage.clone()).map(Arc::new)
+        let size = self.path("data").metadata().ok()?.len();
+        Blob::reopen(&BlobDir::new(self.dir.path().to_owned()), digest(), Summary { size, ..Summary::default() })
+            .map(Arc::new)
     }
 
     fn path(&self, extension: &str) -> PathBuf {
@@ -60,8 +64,11 @@ fn give(blob: &Blob, claim: Claim, source: PieceSource, content: &[u8]) {
     for part in bytes.chunks(300_000) {
         claim.inflight().push(Bytes::copy_from_slice(part));
     }
-    let room = QuotaReservation::new(blob.usage.clone(), bytes.len() as u64);
-    assert!(blob.commit(claim, source, Some(room)).unwrap());
+    blob.commit(claim, source, || {}).unwrap();
+}
+
+fn cached(blob: &Blob) -> u64 {
+    blob.files.dir.cached.load(Ordering::SeqCst)
 }
 
 fn is_ready(blob: &Blob, piece: u64) -> bool {
@@ -134,12 +141,7 @@ async fn readers_stream_inflight_piece_then_disk() {
     claim.inflight().push(Bytes::copy_from_slice(&content()[..10]));
     assert!(matches!(subscriptions[0].after(4).await, Step::Bytes(bytes) if bytes == content()[4..10]));
     claim.inflight().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
-    assert!(
-        fixture
-            .blob
-            .commit(claim, PieceSource::Registry, Some(QuotaReservation::new(fixture.usage.clone(), PIECE)))
-            .unwrap()
-    );
+    fixture.blob.commit(claim, PieceSource::Registry, || {}).unwrap();
     assert!(matches!(subscriptions[0].after(10).await, Step::End(End::Stored)));
     assert_eq!(fixture.blob.read(0, 100..200).unwrap(), content()[100..200]);
 }
@@ -150,10 +152,10 @@ async fn unstored_piece_stays_readable_for_subscribers() {
     let (mut claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
     claim.inflight().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
-    assert!(!fixture.blob.commit(claim, PieceSource::Registry, None).unwrap());
+    claim.pass();
     assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
     assert!(matches!(subscriptions[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
-    assert_eq!(fixture.usage.load(Ordering::Relaxed), 0);
+    assert_eq!(cached(&fixture.blob), 0);
 }
 
 #[test]
@@ -162,7 +164,7 @@ fn pieces_and_seal_survive_restart() {
     fixture.fill(1..3, PieceSource::Registry);
     let again = fixture.reopened().unwrap();
     assert_eq!((0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(), [false, true, true, false]);
-    assert_eq!(fixture.usage.load(Ordering::Relaxed), 2 * PIECE);
+    assert_eq!(cached(&again), 2 * PIECE);
     assert_eq!(again.read(2, 2 * PIECE + 5..2 * PIECE + 9).unwrap(), content()[2 * PIECE as usize + 5..][..4]);
 
     fixture.fill(0..1, PieceSource::Registry);
@@ -188,7 +190,7 @@ fn flipped_byte_is_detected_on_first_use() {
     assert_eq!(again.read(1, PIECE..PIECE + 4), None, "even where the wanted bytes are good");
     assert!(!is_ready(&again, 1) && is_ready(&again, 0));
     assert!(!again.proved(), "a blob that lost a piece is not proved");
-    assert_eq!(fixture.usage.load(Ordering::Relaxed), SIZE - PIECE);
+    assert_eq!(cached(&again), SIZE - PIECE);
     assert!(!is_ready(&fixture.reopened().unwrap(), 1), "and the loss is recorded");
 }
 
@@ -233,7 +235,7 @@ fn sums_without_data_are_rejected() {
     for piece in 0..again.pieces() {
         assert_eq!(again.read(piece, again.extent(piece)), None);
     }
-    assert_eq!(fixture.usage.load(Ordering::Relaxed), 0);
+    assert_eq!(cached(&again), 0);
 }
 
 #[test]
@@ -252,10 +254,60 @@ fn digest_mismatch_drops_pieces_and_names_sources() {
 }
 
 #[test]
+fn eviction_frees_blocks_and_spares_holds() {
+    let fixture = fixture();
+    fixture.fill(0..4, PieceSource::Registry);
+    assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
+    let hold = Hold::new(&fixture.blob, 1..3);
+    assert_eq!(fixture.blob.evictable().iter().map(|(piece, _)| *piece).collect::<Vec<_>>(), [0, 3]);
+    drop(hold);
+    assert!(fixture.blob.evict(&[0, 3], |gone| assert_eq!(gone, [0, 3])) > PIECE);
+    assert_eq!(fixture.path("data").metadata().unwrap().blocks() * 512 / PIECE, 2);
+    let again = fixture.reopened().unwrap();
+    assert_eq!((again.stored(), again.proved(), fixture.blob.proved()), (2 * PIECE, false, false));
+    fixture.blob.evict(&[1, 2], |_| {});
+    assert_eq!(std::fs::read_dir(fixture.dir.path()).unwrap().count(), 0);
+    assert_eq!(fixture.blob.files.dir.allocated.load(Ordering::SeqCst), 0);
+}
+
+#[test]
+fn start_completes_an_interrupted_eviction() {
+    let fixture = fixture();
+    fixture.fill(0..4, PieceSource::Registry);
+    fixture.blob.drop_piece(1);
+    let dir = BlobDir::new(fixture.dir.path().to_owned());
+    assert_eq!(Index::load(&dir).unwrap().awake[&digest()].stored(), SIZE - PIECE);
+    assert_eq!(dir.allocated.load(Ordering::SeqCst) / PIECE, 2);
+}
+
+#[test]
+fn concurrent_read_never_sees_a_hole() {
+    let (fixture, content, done) = (fixture(), content(), AtomicBool::new(false));
+    fixture.fill(0..4, PieceSource::Registry);
+    let (blob, tail) = (&fixture.blob, 3 * PIECE..SIZE);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    let read = blob.read_cached(3, &tail).into_iter().chain(blob.read(3, tail.clone()));
+                    read.for_each(|bytes| assert_eq!(bytes, content[tail.start as usize..]));
+                }
+            });
+        }
+        for _ in 0..100 {
+            blob.evict(&[3], |_| {});
+            let claims = blob.claim(3..4, &FetchGroup::new([0; 32], true)).0;
+            claims.into_iter().for_each(|claim| give(blob, claim, PieceSource::Registry, &content));
+        }
+        done.store(true, Ordering::Relaxed);
+    });
+}
+
+#[test]
 fn empty_blob_is_complete() {
     let dir = tempfile::tempdir().unwrap();
     let empty = Digest(sha2::Sha256::digest([]).into());
-    let blob = Blob::create(dir.path(), empty, 0, Arc::default());
+    let blob = Blob::create(&BlobDir::new(dir.path().to_owned()), empty, 0);
     assert_eq!(blob.prove(), Verdict::Proved(vec![]));
 }
 
@@ -298,7 +350,8 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
             }
             _ => match random.u8(..4) {
                 0 => assert!(!matches!(blob.prove(), Verdict::Mismatch(_)), "mismatch on correct data"),
-                _ => drop(blob.drop_piece(piece)),
+                1 => drop(blob.drop_piece(piece)),
+                _ => drop(blob.evict(&[piece], |_| {})),
             },
         }
     }
@@ -315,7 +368,7 @@ fn concurrent_operations_keep_blob_consistent() {
                 scope.spawn(move || run_random_operations(blob, holders, content, round * 100 + thread));
             }
         });
-        assert_eq!(fixture.usage.load(Ordering::SeqCst), fixture.blob.stored(), "usage equals the stored bytes");
+        assert_eq!(cached(&fixture.blob), fixture.blob.stored(), "usage equals the stored bytes");
         let ready: Vec<u64> = (0..4).filter(|piece| is_ready(&fixture.blob, *piece)).collect();
         let again = fixture.reopened();
         let there = |blob: &Arc<Blob>| -> Vec<u64> { (0..4).filter(|piece| is_ready(blob, *piece)).collect() };

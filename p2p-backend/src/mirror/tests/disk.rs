@@ -65,7 +65,7 @@ async fn data_dir_has_one_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quota_evicts_lru_but_not_pinned() {
+async fn quota_evicts_least_recently_read_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let contents: Vec<Vec<u8>> = (0..4).map(|seed| random_bytes(6 * MIB, 30 + seed)).collect();
@@ -79,36 +79,18 @@ async fn quota_evicts_lru_but_not_pinned() {
     let before = origin.sent.load(Ordering::SeqCst);
     assert!(node.whole(&paths[3]).await == contents[3]);
     // A reader gets its bytes before the last of them are stored.
-    node.until("nydus_p2p_evictions_total", 1).await;
-    assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
+    node.until("nydus_p2p_finished_blobs_total", 4).await;
+    assert!(node.metric("nydus_p2p_disk_allocated_bytes").await <= 20 << 20);
     assert!(node.whole(&paths[0]).await == contents[0]);
     assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 6 << 20, "the one that was read again stayed");
     assert!(node.whole(&paths[1]).await == contents[1]);
-    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 12 << 20, "the one that was not is gone");
-
-    // A blob larger than the whole quota, while others are evicted for it, is still served.
-    let large = random_bytes(30 * MIB, 40);
-    let path = origin.blob("a", &large);
-    assert!(node.whole(&path).await == large);
-    assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
-    assert!(node.metric("nydus_p2p_unkept_pieces_total").await > 0);
+    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 11 << 20, "the oldest one kept only its last piece");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
-    let flags = nix::mount::MsFlags::empty();
-    if let Err(error) = nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some("size=4m,nr_inodes=64"))
-    {
-        return nydus_test_support::needs::skip(format_args!("permission to mount a tmpfs ({error})"));
-    }
-    struct Mounted<'a>(&'a Path);
-    impl Drop for Mounted<'_> {
-        fn drop(&mut self) {
-            nix::mount::umount2(self.0, nix::mount::MntFlags::MNT_DETACH).unwrap();
-        }
-    }
-    let _mounted = Mounted(dir.path());
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=4m,nr_inodes=64") else { return };
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
     for seed in [50, 51] {
@@ -118,7 +100,6 @@ async fn full_disk_still_serves() {
         let (status, _, part) = node.part(&path, "bytes=8388600-8388700").await;
         assert_eq!((status, &part[..]), (206, &content[8_388_600..=8_388_700]));
     }
-    assert!(node.metric("nydus_p2p_unkept_pieces_total").await > 0);
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 4 << 20);
     let health = node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap();
     assert_eq!(health.status(), 200, "a full disk is met");

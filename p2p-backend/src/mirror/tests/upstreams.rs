@@ -267,17 +267,17 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     // More than the buffers of two sockets hold.
     let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
-    let node = Node::start(dir.path(), &origin, &format!("quota = \"48MiB\"\n{QUICK}")).await;
+    let node = Node::start(dir.path(), &origin, &format!("quota = \"46MiB\"\n{QUICK}")).await;
     assert!(node.whole(&paths[0]).await == contents[0]);
     let mut idle = tokio::net::TcpStream::connect(node.at).await.unwrap();
     let ask = format!("GET {}?ns={} HTTP/1.1\r\nHost: x\r\n\r\n", paths[0], node.registry);
     idle.write_all(ask.as_bytes()).await.unwrap();
     idle.readable().await.unwrap();
-    // The caller pins its blob until it is disconnected; then the blob can be evicted.
+    // The caller holds its next pieces until it is disconnected; only then does the other blob fit.
     let mut evicted = false;
     for _ in 0..100 {
         assert!(node.whole(&paths[1]).await == contents[1]);
-        evicted = node.metric("nydus_p2p_evictions_total").await > 0;
+        evicted = node.metric("nydus_p2p_finished_blobs_total").await > 1;
         if evicted {
             break;
         }

@@ -1,0 +1,244 @@
+//! The quota, the shares of the disk, a deleted cache, and what nydusctl and nydusd ask about the cache.
+
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::atomic::Ordering;
+
+use nydus_registry::control::{Cache, Pruned, Verified};
+use nydus_registry::{Route, RouteOptions};
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::*;
+
+const FINISHED: &str = "nydus_p2p_finished_blobs_total";
+
+/// Returns the allocated bytes of a directory tree.
+fn du(path: &Path) -> usize {
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    path.metadata().map_or(0, |found| found.blocks() as usize * 512)
+        + entries.map(|entry| du(&entry.path())).sum::<usize>()
+}
+
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let begin = Instant::now();
+    while !holds().await {
+        assert!(begin.elapsed() < Duration::from_secs(60), "never: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Sends GET, or POST with a body, to the control socket.
+async fn control<T: serde::de::DeserializeOwned>(
+    dir: &Path,
+    path: &str,
+    body: Option<serde_json::Value>,
+) -> Result<T, String> {
+    let mut stream =
+        tokio::net::UnixStream::connect(dir.join("control.sock")).await.map_err(|error| error.to_string())?;
+    let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
+    let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).map_err(|_| answer.clone())
+}
+
+fn hex_of(path: &str) -> &str {
+    path.rsplit_once(':').unwrap().1
+}
+
+fn blob(origin: &Origin, size: usize, seed: u64) -> (String, Vec<u8>) {
+    let content = random_bytes(size, seed);
+    (origin.blob("a", &content), content)
+}
+
+/// Reads a blob, and returns the bytes that the registry sent for it.
+async fn read(node: &Node, origin: &Origin, (path, content): &(String, Vec<u8>)) -> usize {
+    let before = origin.sent.load(Ordering::SeqCst);
+    assert!(node.whole(path).await == *content);
+    (origin.sent.load(Ordering::SeqCst) - before) as usize
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_blob_spares_the_others() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let (small, large) = ([blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)], blob(&origin, 50 * MIB + 7, 3));
+    let node = Node::start(dir.path(), &origin, "quota = \"24MiB\"").await;
+    for blob in &small {
+        read(&node, &origin, blob).await;
+    }
+    node.until(FINISHED, 2).await;
+    assert_eq!(read(&node, &origin, &large).await, large.1.len(), "nothing is evicted before its reader has it");
+    for at in (0..50).rev().step_by(3).map(|piece| piece * MIB) {
+        let (_, _, bytes) = node.part(&large.0, &format!("bytes={at}-{}", at + MIB - 1)).await;
+        assert!(bytes == large.1[at..at + MIB]);
+    }
+    for blob in &small {
+        assert_eq!(read(&node, &origin, blob).await, 0);
+    }
+    until("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 10 << 20).await;
+    assert!(node.metric("nydus_p2p_evicted_bytes_total").await >= 31 << 20);
+    node.stop().await;
+    assert!((16 * MIB..=24 * MIB).contains(&du(dir.path())), "{}", du(dir.path()));
+
+    let _node = Node::start(dir.path(), &origin, "quota = \"4MiB\"").await;
+    until("the lower quota holds", async || du(dir.path()) <= 4 * MIB).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zero_quota_serves_and_stores_nothing() {
+    for (mode, transfers) in [(Mode::Plain, 1), (Mode::NoRanges, 1), (Mode::NoLength, 2)] {
+        let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+        let blob = blob(&origin, 18 * MIB + 1, 4);
+        origin.set(mode.clone());
+        let node = Node::start(dir.path(), &origin, "quota = 0\nprefetch = true").await;
+        assert_eq!(read(&node, &origin, &blob).await, transfers * blob.1.len(), "{mode:?}");
+        assert_eq!(node.part(&blob.0, "bytes=3000000-3000009").await.2, blob.1[3_000_000..3_000_010]);
+        assert!(node.metric("nydus_p2p_disk_allocated_bytes").await < 64 << 10, "{mode:?}");
+        assert_eq!(std::fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cache_yields_to_other_programs() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=100m") else { return };
+    let (data, blobs) = (dir.path().join("data"), [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)));
+    let node =
+        Node::with_extra(config(&data, &[&origin], "prefetch = true"), ExtraConfig::default(), origin.name()).await;
+    for number in [0, 1, 0] {
+        read(&node, &origin, &blobs[number]).await;
+    }
+    node.until(FINISHED, 2).await;
+    let filler = std::fs::File::create(dir.path().join("filler")).unwrap();
+    let fill = |mib: usize| nix::fcntl::posix_fallocate(&filler, 0, (mib * MIB) as i64).unwrap();
+    fill(73);
+    until("20 % are free", async || du(&data) <= 7 * MIB).await;
+    assert_eq!(read(&node, &origin, &blobs[0]).await, 0, "the more recent blob stays");
+    fill(90);
+    until("the working minimum is left", async || du(&data) <= 2 * MIB).await;
+    assert!(du(&data) > MIB);
+
+    let (before, tiny) = (origin.sent.load(Ordering::SeqCst), blob(&origin, MIB + 9, 8));
+    assert_eq!(node.part(&tiny.0, &format!("bytes={MIB}-")).await.2, tiny.1[MIB..]);
+    assert_eq!(read(&node, &origin, &blobs[2]).await, 6 * MIB);
+    node.stop().await;
+    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 6 * MIB as u64 + 9, "nothing is prefetched");
+    assert!(du(&data) <= 2 * MIB);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_disk_replaces_oldest_pieces() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=8m") else { return };
+    let node = Node::start(dir.path(), &origin, "").await;
+    for number in 0..4 {
+        let blob = blob(&origin, 3 * MIB, 10 + number);
+        read(&node, &origin, &blob).await;
+        node.until(FINISHED, number + 1).await;
+        assert_eq!(read(&node, &origin, &blob).await, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_cache_comes_back() {
+    let (root, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let (dir, blobs) = (root.path().join("data"), [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)]);
+    let node = Node::start(&dir, &origin, "").await;
+    for (round, deleted) in (1..).zip([Some("blobs"), Some(""), None]) {
+        for blob in &blobs {
+            assert_eq!(read(&node, &origin, blob).await, blob.1.len());
+        }
+        node.until(FINISHED, 2 * round).await;
+        let Some(deleted) = deleted else { break };
+        // The mirror may write its grants meanwhile.
+        until("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok()).await;
+        node.until("nydus_p2p_disk_usage_bytes", 0).await;
+        let targets = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
+        assert_eq!(targets.filter(|target| target.starts_with(dir.join("blobs"))).count(), 0);
+        let is_back = async || dir.join("blobs").exists() && control::<Cache>(&dir, "/cache", None).await.is_ok();
+        until("the directory and the socket are back", is_back).await;
+    }
+    assert!(matches!(
+        Mirror::open(config(&dir, &[&origin], "")).await,
+        Err(MirrorError::Store(StoreError::Taken { .. }))
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_lists_verifies_and_prunes() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let (dir, blobs) =
+        (dir.path(), [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed)));
+    let [large, small, other] = blobs.each_ref().map(|blob| hex_of(&blob.0));
+    let node = Node::start(dir, &origin, "").await;
+    for blob in &blobs {
+        read(&node, &origin, blob).await;
+    }
+    node.until(FINISHED, 3).await;
+    let listed = control::<Cache>(dir, "/cache", None).await.unwrap().blobs;
+    assert_eq!((listed[small].size, listed[small].cached, listed[small].used), (2000, 2000, 4096));
+    node.stop().await;
+    let node = Node::start(dir, &origin, "").await;
+    let again = control::<Cache>(dir, "/cache", None).await.unwrap().blobs;
+    assert_eq!((again[small], again[large].last_read), (listed[small], listed[large].last_read));
+    assert_eq!(read(&node, &origin, &blobs[0]).await, 0);
+
+    for (hex, at) in [(large, 2 * MIB as u64), (small, 5)] {
+        let file = std::fs::File::options().write(true).open(dir.join(format!("blobs/{hex}.data"))).unwrap();
+        file.write_all_at(b"damage", at).unwrap();
+    }
+    let verified: Verified = control(dir, "/cache/verify", Some(json!({"blobs": null}))).await.unwrap();
+    let found = [large, small, other].map(|hex| (verified[hex].pieces, verified[hex].corrupt));
+    assert_eq!(found, [(4, 1), (1, 1), (3, 0)]);
+    assert_eq!((read(&node, &origin, &blobs[0]).await, read(&node, &origin, &blobs[1]).await), (MIB, 2000));
+    node.until(FINISHED, 2).await;
+
+    let prune = async |body| control::<Pruned>(dir, "/cache/prune", Some(body)).await;
+    assert!(prune(json!({"blobs": ["x"], "to": 0})).await.unwrap_err().contains("64 hex digits"));
+    let pruned = prune(json!({"blobs": [other], "to": 0})).await.unwrap();
+    assert!((3 << 20..4 << 20).contains(&pruned.freed) && pruned.kept.is_empty(), "{pruned:?}");
+    prune(json!({"blobs": null, "to": 3 * MIB})).await.unwrap();
+    assert!((2 * MIB..=3 * MIB).contains(&du(dir)), "{}", du(dir));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_upstream_confirms_a_blob() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let (path, id) = (blob(&origin, 4 * MIB, 40).0, |path: &str| hex_of(path).parse().unwrap());
+    // Only the account that the mirror lends may read.
+    origin.only("a", "Basic dTpw");
+    origin.challenge("Basic realm=\"r\"");
+    std::fs::write(dir.path().join("password"), "p").unwrap();
+    let mut lending = config(&dir.path().join("data"), &[&origin], "");
+    lending.registries[0].lend =
+        Some(config::Account { username: "u".into(), password_file: dir.path().join("password") });
+    let node = Node::with(lending, origin.name()).await;
+    let route = |mut settings: serde_json::Value| {
+        (settings["scheme"], settings["host"], settings["repo"]) = (json!("http"), json!(origin.name()), json!("a"));
+        let config = nydus_registry::Config::Registry(serde_json::from_value(settings).unwrap());
+        Route::open(&config, RouteOptions::default()).unwrap()
+    };
+    let (direct, mirrored) =
+        (route(json!({"auth": "dTpw"})), route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]})));
+    node.part(&path, &format!("bytes={MIB}-{}", 3 * MIB - 1)).await;
+    let cached = Vec::from_iter(std::iter::once(1 << 20..3 << 20));
+    until("listed", async || mirrored.mirrored(&id(&path)).await == cached).await;
+    assert_eq!(direct.mirrored(&id(&path)).await, []);
+    assert!(route(json!({})).confirm(&id(&path)).await.unwrap_err().is_denied());
+    for (mode, confirmed) in
+        [(Mode::Plain, true), (Mode::NoHead, true), (Mode::Status(503), false), (Mode::Status(404), false)]
+    {
+        origin.set(mode.clone());
+        for route in [&direct, &mirrored] {
+            assert_eq!(route.confirm(&id(&path)).await.is_ok(), confirmed, "{mode:?}");
+        }
+    }
+    assert_eq!(node.metric("nydus_p2p_disk_usage_bytes").await, 2 << 20);
+
+    // A mirror that does not know the question.
+    let other = Origin::start().await;
+    blob(&other, 4 * MIB, 40);
+    let unaware = route(json!({"mirrors": [{"host": format!("http://{}", other.name())}]}));
+    assert!(unaware.confirm(&id(&path)).await.is_err() && unaware.mirrored(&id(&path)).await.is_empty());
+}

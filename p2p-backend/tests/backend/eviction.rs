@@ -1,0 +1,85 @@
+//! Caches that are too small, and caches of many blobs, in real processes.
+
+use std::net::TcpStream;
+use std::sync::atomic::Ordering;
+
+use nix::sys::signal::Signal;
+
+use crate::daemon::{Daemon, config};
+use crate::node::{Node, ask, cluster, cluster_with, until};
+use crate::registry::{Registry, blob, random_bytes};
+
+fn set_quota(nodes: &mut [Node], quotas: &[&str]) {
+    for (node, quota) in nodes.iter_mut().zip(quotas) {
+        node.configure("keep_free", &format!("quota = \"{quota}\"\nkeep_free"));
+    }
+    nodes.iter().for_each(|node| node.wait_for_members(nodes.len()));
+}
+
+#[test]
+fn small_caches_fail_no_read() {
+    let content = random_bytes(21_000_000);
+    let path = blob("some/repo", &content);
+    for trust in ["members", "proof"] {
+        let registry = Registry::start(content.clone());
+        let mut nodes = cluster_with(&registry, 3, &format!("trust = \"{trust}\""));
+        set_quota(&mut nodes, &["0", "12MiB"]);
+        let read = |node: &Node| assert!(node.get(&path) == (200, content.to_vec()), "{trust}");
+        std::thread::scope(|scope| nodes.iter().for_each(|node| _ = scope.spawn(move || read(node))));
+        nodes.iter().for_each(read);
+        assert!(nodes.iter().all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0));
+        assert_eq!(nodes[0].metric("nydus_p2p_disk_usage_bytes"), 0);
+        assert!((1..=12 << 20).contains(&nodes[1].metric("nydus_p2p_disk_usage_bytes")));
+    }
+}
+
+#[test]
+fn small_blob_is_one_file_and_reaches_peers() {
+    let content = random_bytes(1500);
+    let path = blob("some/repo", &content);
+    let registry = Registry::start(content.clone());
+    let mut nodes = cluster(&registry, 1);
+    assert!(nodes[0].get(&path) == (200, content.to_vec()));
+    nodes[0].wait_for_log(&["blob finished"]);
+    nodes[0].kill(Signal::SIGTERM);
+    // Beside it is the cache's id.
+    assert_eq!(std::fs::read_dir(nodes[0].dir.path().join("data/blobs")).unwrap().count(), 2);
+    // So many newer ones keep it asleep.
+    for number in 0..1100 {
+        let content = format!("{number}");
+        let hex = blob("", content.as_bytes()).rsplit_once(':').unwrap().1.to_owned();
+        std::fs::write(nodes[0].dir.path().join(format!("data/blobs/{hex}.data")), content).unwrap();
+    }
+    nodes[0].run();
+    let other = Node::start(&registry.name, 7, &[&nodes[0]]);
+    [&nodes[0], &other].iter().for_each(|node| node.wait_for_members(2));
+    assert_eq!(nodes[0].metric("nydus_p2p_blobs"), 1101);
+    assert!(other.get(&path) == (200, content.to_vec()));
+    assert_eq!((other.peer_bytes(), registry.sent.load(Ordering::SeqCst)), (1500, 1500));
+}
+
+#[test]
+fn descriptors_follow_use_and_recover() {
+    let dir = tempfile::tempdir().unwrap();
+    let contents: Vec<_> = (1..=100).map(|size| random_bytes(1000 + size)).collect();
+    let registry = Registry::start(contents[0].clone());
+    let blobs = dir.path().join("data/blobs");
+    let mut limited = std::process::Command::new("prlimit");
+    limited.args(["--nofile=64:64", env!("CARGO_BIN_EXE_nydus-p2p")]);
+    let daemon = Daemon::start_as(limited, &config(dir.path(), &registry.name));
+    let path = blob("some/repo", &contents[0]);
+    let open = || std::fs::read_dir(format!("/proc/{}/fd", daemon.child.id())).unwrap().flatten().collect::<Vec<_>>();
+    let open_blobs = || open().iter().filter(|fd| fd.path().read_link().is_ok_and(|to| to.starts_with(&blobs))).count();
+    // The registry sends the same bytes under every name, so each of these is written and then refuted.
+    for content in &contents {
+        drop(ask(&daemon.address, "GET", &blob("some/repo", content), ""));
+        assert!(open_blobs() <= 16);
+    }
+    let callers: Vec<_> = (0..70).map(|_| TcpStream::connect(&daemon.address).unwrap()).collect();
+    until(dir.path(), || (open().len() >= 63).then_some(()));
+    drop(callers);
+    let served = || ask(&daemon.address, "GET", &path, "").is_ok_and(|answer| answer == (200, contents[0].to_vec()));
+    until(dir.path(), || served().then_some(()));
+    until(dir.path(), || (open_blobs() == 0).then_some(()));
+    daemon.end(Signal::SIGKILL);
+}
