@@ -4,7 +4,7 @@
 //! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -22,6 +22,7 @@ mod fixture;
 mod idle;
 mod idle_images;
 mod limits;
+mod many_blobs;
 mod reboot;
 mod series;
 mod starts;
@@ -66,8 +67,19 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 10] =
-        ["starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "idle", "limits"];
+    const PARTS: [&str; 11] = [
+        "starts",
+        "cold",
+        "warm",
+        "conversion",
+        "swarm",
+        "crowds",
+        "many_blobs",
+        "reboot",
+        "failover",
+        "idle",
+        "limits",
+    ];
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
@@ -79,6 +91,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     if parts.contains(&"crowds") {
         crowds::run(fixture::rounds()?, &interrupted).await?;
+    }
+    if parts.contains(&"many_blobs") {
+        many_blobs::run()?;
     }
     if parts.contains(&"reboot") {
         reboot::run(fixture::rounds()?).await?;
@@ -94,7 +109,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     let parts: Vec<&str> = parts
         .into_iter()
-        .filter(|part| !["swarm", "crowds", "reboot", "failover", "idle", "limits"].contains(part))
+        .filter(|part| !["swarm", "crowds", "many_blobs", "reboot", "failover", "idle", "limits"].contains(part))
         .collect();
     if parts.is_empty() {
         return Ok(());
