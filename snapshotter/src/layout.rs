@@ -48,7 +48,11 @@ impl Layout {
     /// Makes the directories below the root private, including those that an earlier release left accessible.
     pub(crate) fn make_private(&self) -> io::Result<()> {
         for directory in [self.snapshots(), self.ids(), self.root.join("socket")] {
-            private::own_dir(&directory)?;
+            match private::own_dir(&directory) {
+                // An earlier release did not create it, and only a running snapshotter can free space.
+                Err(error) if directory == self.ids() && private::is_full(&error) => {}
+                result => result?,
+            }
         }
         for directory in [self.configurations(), self.logs(), self.index(), self.cache()] {
             private::tighten(&directory);

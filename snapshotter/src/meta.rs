@@ -12,7 +12,8 @@
 //! ```
 //!
 //! Every call is one transaction, durable when it returns. Only the ID of an uncommitted transaction is reused, so an existing
-//! directory for a new ID is a leftover. Removals use reserved disk space, so they succeed on a full disk.
+//! directory for a new ID is a leftover. Removals succeed on a full disk; if no space could be reserved for them, they
+//! become durable with the first later write that finds some.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -192,18 +193,12 @@ impl Meta {
     /// # Errors
     /// `NotFound`, or `FailedPrecondition` if the snapshot has a child.
     pub fn remove(&self, key: &str) -> Result<Record> {
-        self.remove_checked(key, |_| {})
-    }
-
-    /// Like [`Meta::remove`]. Calls `removable` after the checks and before anything is written.
-    pub(crate) fn remove_checked(&self, key: &str, removable: impl FnOnce(&Record)) -> Result<Record> {
         self.db.write_reserved(|txn| {
             let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
             let based = txn.open_table(CHILDREN)?.range((record.id, 0)..=(record.id, u64::MAX))?.next().is_some();
             if based {
                 return Err(SnapshotError::FailedPrecondition(format!("cannot remove snapshot {key:?} with child")));
             }
-            removable(&record);
             delete(txn, key, &record)?;
             if let Some(blob) = labels::data_blob(&record.labels) {
                 txn.open_table(GARBAGE)?.insert(blob.as_str(), ())?;

@@ -251,7 +251,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
-        let record = self.blocking(move |inner| inner.remove_record(&key)).await?;
+        let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.containers_changed();
         let content = labels::content(&record.labels);
         if content.is_image() {
@@ -388,22 +388,6 @@ impl Inner {
             return Err(SnapshotError::AlreadyExists(key.to_owned()));
         }
         Ok((plan, records))
-    }
-
-    /// Removes a snapshot's record.
-    ///
-    /// The database's reserve does not help on a copy-on-write file system, or if the disk was full before it could be made. Then a
-    /// snapshot's files go first. If the record stays, it is like one whose files a power cut took, and containerd removes it again.
-    fn remove_record(&self, key: &str) -> Result<Record> {
-        let mut files = None;
-        let note = |record: &Record| files = (labels::content(&record.labels) == Content::Files).then_some(record.id);
-        match (self.meta.remove_checked(key, note), files) {
-            (Err(error), Some(id)) if error.is_full() => {
-                self.discard(id)?;
-                self.meta.remove(key)
-            }
-            (result, _) => result,
-        }
     }
 
     fn existing(&self, key: &str) -> Result<(Record, Layer, Plan, Vec<Record>)> {

@@ -48,7 +48,7 @@ impl Daemons {
 
     /// Returns the cache counters of the daemons that respond, by name.
     pub(crate) async fn cache_counters(&self) -> Vec<(String, CacheReport)> {
-        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(async |daemon| {
+        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
             let report = Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT).cache().await;
             let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
             Some((daemon.name, report.ok()?))

@@ -3,8 +3,6 @@
 //! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not require a restart, so
 //! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
-use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -12,7 +10,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::private;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
-use super::storage::{self, Storage};
+use super::storage::Storage;
 use crate::status::SnapshotError;
 
 /// How long to wait for another process, which may be exiting, to close the database.
@@ -24,7 +22,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 pub(super) struct Database {
     path: PathBuf,
     /// `None` after an I/O error.
-    open: RwLock<Option<(redb::Database, File)>>,
+    open: RwLock<Option<(redb::Database, Storage)>>,
 }
 
 impl Database {
@@ -37,36 +35,43 @@ impl Database {
         self.with(|db, _| work(&db.begin_read()?))
     }
 
-    /// Runs `work` in a write transaction, and commits if it succeeds. Fails if the space for removals cannot be reserved.
+    /// Runs `work` in a write transaction, and commits durably if it succeeds. Fails if the space for removals cannot be reserved.
     pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
-        self.transact(|error| Err(SnapshotError::io("reserving space for", &self.path)(error)), work)
-    }
-
-    /// Like [`Self::write`], but may use the reserved space. `work` must not add more than it removes.
-    pub(super) fn write_reserved<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
-        let go_on = |error| {
-            tracing::debug!(%error, "using the reserved space of the snapshot database");
-            Ok(())
-        };
-        self.transact(go_on, work)
-    }
-
-    fn transact<T>(
-        &self,
-        unreserved: impl FnOnce(io::Error) -> Result<()>,
-        work: impl FnOnce(&WriteTransaction) -> Result<T>,
-    ) -> Result<T> {
-        self.with(|db, file| {
+        self.with(|db, storage| {
             let txn = db.begin_write()?;
-            storage::reserve(file).or_else(unreserved)?;
+            storage.flush().and_then(|()| storage.reserve()).map_err(|error| self.failed(error))?;
             // Dropping the transaction rolls it back.
+            let result = work(&txn)?;
+            txn.commit()?;
+            storage.flush().map_err(|error| self.failed(error))?;
+            Ok(result)
+        })
+    }
+
+    /// Like [`Self::write`], but succeeds on a full disk, if need be before the commit is durable. `work` must not add more than it removes.
+    pub(super) fn write_reserved<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+        self.with(|db, storage| {
+            let txn = db.begin_write()?;
+            match storage.flush().and_then(|()| storage.reserve()) {
+                Err(error) if private::is_full(&error) => tracing::debug!("disk is full; removing anyway"),
+                result => result?,
+            }
             let result = work(&txn)?;
             txn.commit()?;
             Ok(result)
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&redb::Database, &File) -> Result<T>) -> Result<T> {
+    /// A full disk does not close the database, which would drop the removals that wait for space.
+    fn failed(&self, error: std::io::Error) -> SnapshotError {
+        if private::is_full(&error) {
+            SnapshotError::io("reserving space for", &self.path)(error)
+        } else {
+            error.into()
+        }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&redb::Database, &Storage) -> Result<T>) -> Result<T> {
         let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if guard.is_none() {
             drop(guard);
@@ -78,12 +83,12 @@ impl Database {
             drop(closed);
             guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let Some((db, file)) = guard.as_ref() else {
+        let Some((db, storage)) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
                 "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
-        let result = work(db, file);
+        let result = work(db, storage);
         let failed = matches!(&result, Err(SnapshotError::Records(error))
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
         drop(guard);
@@ -94,17 +99,15 @@ impl Database {
     }
 }
 
-fn open(path: &Path) -> Result<(redb::Database, File)> {
+fn open(path: &Path) -> Result<(redb::Database, Storage)> {
     let started = Instant::now();
     // The labels in it contain pull secrets.
     private::tighten(path);
-    let file = || {
-        let opened = private::options().read(true).write(true).create(true).truncate(false).open(path);
-        opened.map_err(SnapshotError::io("opening", path))
-    };
     loop {
-        match redb::Builder::new().create_with_backend(Storage::new(file()?)?) {
-            Ok(db) => return Ok((db, file()?)),
+        let file = private::options().read(true).write(true).create(true).truncate(false).open(path);
+        let storage = Storage::new(file.map_err(SnapshotError::io("opening", path))?)?;
+        match redb::Builder::new().create_with_backend(storage.clone()) {
+            Ok(db) => return Ok((db, storage)),
             Err(redb::DatabaseError::DatabaseAlreadyOpen) if started.elapsed() < OPEN_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
-use nydus_registry::private::is_full;
+use nydus_registry::private::{self, is_full};
 use nydusd::fuse::owners::Owners;
 
 use super::{Inner, Owner, Result};
@@ -70,7 +70,7 @@ impl Inner {
         let path = self.layout.ids_of(id);
         // A kill or a reboot may have left the mountpoint.
         self.unmount_idmapped(id)?;
-        fs::create_dir_all(&path).map_err(SnapshotError::io("creating", &path))?;
+        private::create_dir(&path).map_err(SnapshotError::io("creating", &path))?;
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
         owners.mount(&self.layout.snapshots(), &path).map_err(|error| {
             SnapshotError::Unimplemented(format!(

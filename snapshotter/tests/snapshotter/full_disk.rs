@@ -134,23 +134,34 @@ async fn removal_needs_no_rename() {
 }
 
 #[tokio::test]
-async fn files_go_first_without_reserve() {
+async fn removals_succeed_when_no_write_does() {
     if !needs::met(&[Need::Root, Need::Program("strace")]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
-    fixture.prepare("key", "", none()).await.expect("prepared");
-    fixture.commit("layer", "key", none()).await.expect("committed");
-    fixture.usage("layer").await.expect("measured");
-    fixture.prepare("c", "layer", none()).await.expect("prepared");
-    // A copy-on-write file system needs new blocks for every write.
-    let full = FaultInjection::attach(fixture.pid(), "pwrite64", "error=ENOSPC");
-    assert_eq!(code(fixture.remove("layer").await), Code::FailedPrecondition);
-    fixture.remove("c").await.expect_err("the record cannot be removed");
-    assert_eq!(fixture.directories(), ["1"]);
-    drop(full);
-    fixture.kill();
-    fixture.start().await;
-    drop(mounted(&fixture.mounts("c").await.expect("the record that stayed is usable")));
-    fixture.remove("c").await.expect("removed");
+    for killed in [true, false] {
+        fixture.prepare("key", "", none()).await.expect("prepared");
+        fixture.commit("layer", "key", none()).await.expect("committed");
+        fixture.usage("layer").await.expect("measured");
+        fixture.prepare("c", "layer", none()).await.expect("prepared");
+        // A copy-on-write file system needs new blocks for every write.
+        let full = FaultInjection::attach(fixture.pid(), "pwrite64", "error=ENOSPC");
+        assert_eq!(code(fixture.remove("layer").await), Code::FailedPrecondition);
+        fixture.remove("c").await.expect("removed");
+        assert_eq!(code(fixture.prepare("new", "", none()).await), Code::Unknown);
+        fixture.remove("layer").await.expect("removed");
+        fixture.cleanup().await.expect("cleaned up");
+        assert_eq!(fixture.directories(), Vec::<String>::new());
+        drop(full);
+        if !killed {
+            fixture.cleanup().await.expect("cleaned up");
+        }
+        fixture.kill();
+        fixture.start().await;
+        // containerd's next collection removes the records that came back.
+        assert_eq!(fixture.list(&[]).await.expect("listed").len(), if killed { 2 } else { 0 });
+        for key in ["c", "layer"].into_iter().filter(|_| killed) {
+            fixture.remove(key).await.expect("removed");
+        }
+    }
 }
