@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Bytes;
+use axum::http::Method;
 use nydus_registry::space::Limits;
 use nydusd::api::cache::{CacheChange, CacheReport};
 use nydusd::api::client::{Client, ClientError};
@@ -49,7 +51,7 @@ impl Daemons {
     /// Returns the cache counters of the daemons that respond, by name.
     pub(crate) async fn cache_counters(&self) -> Vec<(String, CacheReport)> {
         let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
-            let report = Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT).cache().await;
+            let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
             let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
             Some((daemon.name, report.ok()?))
         });
@@ -125,6 +127,13 @@ impl Inner {
         }
         Ok(())
     }
+}
+
+/// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
+async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
+    let (method, path) = (Method::GET, "/api/v1/cache?contents=false");
+    let report = client.raw(method.clone(), path, Bytes::new()).await?;
+    serde_json::from_value(report).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.
