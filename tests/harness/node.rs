@@ -155,7 +155,7 @@ impl Node {
         let mirror_config = dir.join("p2p.toml");
         let mut text = format!(
             "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{health}\"\n\
-             metrics_listen = \"127.0.0.1:{metrics}\"\ndata_dir = \"{}/p2p\"\n",
+             metrics_listen = \"127.0.0.1:{metrics}\"\ndata_dir = \"{}/p2p\"\nkeep_free = \"0%\"\n",
             dir.display()
         );
         if let Some(bytes) = setup.mirror_quota {

@@ -78,7 +78,7 @@ impl Stack {
             let (host, ping) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{healthy}/healthy"));
             let config = format!(
                 "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{healthy}\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-                 data_dir = \"{}/p2p\"\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
+                 data_dir = \"{}/p2p\"\nkeep_free = \"0%\"\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
                 dir.display()
             );
             std::fs::write(mirror_config(dir), config)?;

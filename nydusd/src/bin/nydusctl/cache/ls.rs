@@ -56,7 +56,10 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     let mut rows = vec![["ID", "IMAGE", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "CONTAINERS"].map(String::from)];
     let mut images = Vec::new();
     for image in &survey.images {
-        let (cached, mut names) = (Cached::of(survey, &image.blobs), image.names.iter());
+        // CRI adds a name with the digest to each tag.
+        let has_tag = |repository: &str| image.names.iter().any(|name| name.starts_with(&format!("{repository}:")));
+        let mut names = image.names.iter().filter(|name| !name.split_once('@').is_some_and(|(name, _)| has_tag(name)));
+        let cached = Cached::of(survey, &image.blobs);
         let containers = image.containers.map_or_else(|| "?".into(), |containers| containers.to_string());
         rows.push(row(&image.id, names.next().map_or("-", String::as_str), bytes(image.size), &cached, containers));
         rows.extend(names.map(|name| ["", name, "", "", "", "", ""].map(String::from)));
@@ -124,7 +127,7 @@ mod tests {
 
     #[test]
     fn shared_blobs_count_once_in_totals() {
-        let listed = list(&Survey::example(&[("one:1 alias:1", "abc", 2), ("two:1", "cd", 0)]), 1300);
+        let listed = list(&Survey::example(&[("one:1 one@sha256:1 alias:1", "abc", 2), ("two:1", "cd", 0)]), 1300);
         let expected = "\
 ID  IMAGE                         SIZE   NYDUSD   MIRROR  LAST READ  CONTAINERS
 1   one:1                            -  3.0 MiB  3.0 MiB  5 min ago           2

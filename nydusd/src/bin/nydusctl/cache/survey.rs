@@ -166,6 +166,14 @@ pub(super) async fn call<T: DeserializeOwned>(
     serde_json::from_value(response).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
 }
 
+/// Turns nydusd's description of a repository into a name that can be typed.
+fn name_of(source: &str) -> String {
+    match source.strip_prefix("registry ").and_then(|rest| rest.split_once(", repository ")) {
+        Some((host, repository)) => format!("{}/{repository}", host.replace("index.docker.io", "docker.io")),
+        None => source.to_owned(),
+    }
+}
+
 impl Survey {
     pub(super) async fn take(places: &Places) -> Self {
         let mut survey = Self::default();
@@ -279,7 +287,7 @@ impl Survey {
             let dedicated = || socket.parent()?.file_name()?.to_str()?.strip_prefix("image-");
             let id = if single { &mountpoint } else { dedicated().unwrap_or(mountpoint.trim_start_matches('/')) };
             let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
-                let (id, names, containers) = (id.to_owned(), vec![mounted.source], mounted.containers);
+                let (id, names, containers) = (id.to_owned(), vec![name_of(&mounted.source)], mounted.containers);
                 self.images.push(Image { id, names, containers, ..Image::default() });
                 self.images.len() - 1
             });
