@@ -276,7 +276,7 @@ mod tests {
         let limits = nydus_registry::space::Limits::new(Some(1 << 30), "10%".parse().ok(), "5%".parse().ok()).ok();
         for document in [
             json!({"device": {"backend": {"type": "registry", "config": {}}, "cache": {"type": "blobcache", "config": keys}}}),
-            json!({"version": 2, "backend": {"type": "registry", "registry": {}}, "cache": {"type": "filecache", "filecache": keys}}),
+            json!({"version": 2, "rafs": {}, "backend": {"type": "registry", "registry": {}}, "cache": {"type": "filecache", "filecache": keys}}),
         ] {
             let template = Template::parse(&document.to_string()).expect("a template");
             assert_eq!(template.resolve().expect("valid").ignored, [""; 0]);

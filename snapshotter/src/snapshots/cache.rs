@@ -200,13 +200,13 @@ mod tests {
         letter.to_string().repeat(64)
     }
 
-    fn touch(directory: &std::path::Path, names: &[String]) {
+    fn touch(directory: &Path, names: &[String]) {
         for name in names {
             fs::write(directory.join(name), "x").expect("written");
         }
     }
 
-    fn names(directory: &std::path::Path) -> Vec<String> {
+    fn names(directory: &Path) -> Vec<String> {
         let mut names: Vec<String> = fs::read_dir(directory)
             .expect("read")
             .map(|e| e.expect("entry").file_name().into_string().expect("text"))

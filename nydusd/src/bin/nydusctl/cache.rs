@@ -10,7 +10,7 @@ mod verify;
 
 use std::path::PathBuf;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use nydus_registry::space::Size;
 use serde_json::Value;
@@ -81,6 +81,7 @@ pub(super) async fn run(Options { places, command }: Options, sock: Option<PathB
         terminal::note(&format!("Note: {}", note.text));
     }
     if survey.caches.is_empty() && survey.images.is_empty() && survey.answered == 0 {
+        ensure!(!survey.lacks(Severity::Unchecked), "no cache can be read: see the notes");
         bail!("no cache found: name its place with --sock, --root or --mirror-dir");
     }
     let Outcome { text, mut json, failure } = match command {

@@ -69,10 +69,11 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             "containers": image.containers, "snapshots": image.snapshots, "blobs": image.blobs,
         }));
     }
+    let owner = if survey.hidden_images { "no known image" } else { "no image" };
     let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
-    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {id:.12} (no image)"), cached)));
+    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {id:.12} ({owner})"), cached)));
     if !rest.is_empty() {
-        let name = format!("{} (no image)", count(rest.len() as u64, "more blob"));
+        let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
         rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
     }
     let mut last = blobs_row("total (shared blobs once)", &total);

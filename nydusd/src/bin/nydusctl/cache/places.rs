@@ -17,6 +17,7 @@ const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 
 #[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Places")]
 pub(super) struct Flags {
     /// Configuration of the snapshotter [default: /etc/nydus/config.toml]
     #[arg(long, global = true, value_name = "FILE")]

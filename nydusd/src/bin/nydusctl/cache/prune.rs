@@ -34,6 +34,7 @@ enum Scope<'a> {
 
 /// The pruning of one cache.
 struct Progress<'a> {
+    survey: &'a Survey,
     cache: &'a Cache,
     freed: u64,
     /// The blobs that should have gone, each with the reason.
@@ -42,7 +43,7 @@ struct Progress<'a> {
 }
 
 pub(super) async fn run(survey: &Survey, goal: &Goal) -> Outcome {
-    let start = |cache| Progress { cache, freed: 0, kept: BTreeMap::new(), errors: BTreeSet::new() };
+    let start = |cache| Progress { survey, cache, freed: 0, kept: BTreeMap::new(), errors: BTreeSet::new() };
     let mut all: Vec<Progress<'_>> = survey.caches.iter().map(start).collect();
     let in_use = survey.images.iter().filter(|image| image.is_in_use()).flat_map(|image| &image.blobs).collect();
     let (blobs, shared) = match goal {
@@ -148,13 +149,18 @@ impl Progress<'_> {
         }
     }
 
-    /// Deletes whole blobs from a directory that no daemon can prune.
+    /// Deletes whole blobs from a directory that no daemon can prune. Those in use stay: nothing has checked their sources.
     fn delete(&mut self, blobs: &[String], to: u64) {
         let blobs: BTreeSet<&String> = blobs.iter().collect();
         let listed = nydusd::cache::usage(&self.cache.path).map_err(|error| self.errors.insert(error.to_string()));
         for files in listed.into_iter().flatten().filter(|files| blobs.contains(&files.blob)) {
             if self.used() <= to {
                 return;
+            }
+            let mut users = self.survey.images.iter().filter(|image| image.is_in_use());
+            if self.survey.hidden_images || users.any(|image| image.blobs.contains(&files.blob)) {
+                self.kept.insert(files.blob, "containers may use it, and no nydusd can check its source".to_owned());
+                continue;
             }
             let reason = match files.is_named_by_digest().then(|| files.remove()) {
                 Some(Ok(true)) => {
@@ -185,7 +191,7 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
     let mut lines: Vec<String> =
         users.iter().map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob"))).collect();
     let mut caches = Vec::new();
-    for progress @ Progress { cache: Cache { kind, path, .. }, freed, kept, errors } in all {
+    for progress @ Progress { cache: Cache { kind, path, .. }, freed, kept, errors, .. } in all {
         lines.extend(kept.iter().map(|(blob, reason)| format!("{kind}: kept blob {blob:.12}: {reason}")));
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));
         lines.push(format!("{kind}: freed {}, {} left", Size(*freed), Size(progress.used())));
@@ -241,8 +247,10 @@ mod tests {
         survey.caches[0].path = dir.path().to_owned();
         assert!(run(&survey, &Goal::Unused).await.failure.is_some() && closed.exists());
 
+        assert!(run(&survey, &Goal::Size(0)).await.failure.is_some() && closed.exists());
+
         survey.hidden_images = false;
-        let pruned = run(&survey, &Goal::Unused).await;
+        let pruned = run(&survey, &Goal::Size(0)).await;
         assert_eq!([used, open, closed].map(|path| path.exists()), [true, true, false]);
         assert!(pruned.failure.is_some() && pruned.text.contains("kept blob bbbbbbbbbbbb"), "{}", pruned.text);
     }

@@ -45,7 +45,7 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
     match blobs.len() {
         1 => Ok(Selection { images: Vec::new(), blobs }),
         2.. => bail!("{typed:?} is ambiguous; it begins these blobs: {}", list(blobs.into_iter())),
-        0 if survey.images.is_empty() => bail!("no image {typed:?}: there are no lazy images"),
+        0 if survey.images.is_empty() => bail!("no image {typed:?}: no lazy image is known"),
         0 => {
             // The likeliest candidates first.
             let word = without_tag(typed).rsplit('/').next().unwrap_or_default();

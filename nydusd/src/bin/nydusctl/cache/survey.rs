@@ -233,7 +233,8 @@ impl Survey {
             snapshots: containers,
         }));
         self.ask_root(&root).await;
-        self.read_directory(&cache, Some(limits));
+        // A daemon that has not answered may have other limits, or none.
+        self.read_directory(&cache, (!self.hidden_images).then_some(limits));
         self.hidden_images = false;
     }
 
