@@ -99,6 +99,8 @@ fn start() -> (tempfile::TempDir, Fixture) {
 fn shrink(fixture: &Fixture, mounts: &Mounts, chunks: u64) {
     fixture.limit(quota(chunks * CHUNK + CHUNK / 2), mounts);
     eventually("the quota holds", || allocated(fixture.store.dir()) <= chunks * CHUNK + CHUNK / 2);
+    // One eviction runs at a time.
+    fixture.dir().prune(|_, _| false, 0).unwrap();
 }
 
 #[test]
