@@ -4,6 +4,8 @@ pub mod address;
 #[doc(hidden)]
 pub mod cache;
 pub mod client;
+#[doc(hidden)]
+pub mod failures;
 pub mod types;
 
 pub use crate::compat::api::*;

@@ -1,8 +1,9 @@
 //! Recent backend errors, for the API.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 
+use crate::api::failures::Failure;
 use crate::api::types::Events;
 use crate::clock::Timestamp;
 
@@ -19,6 +20,8 @@ struct Ring {
     entries: VecDeque<String>,
     bytes: usize,
     total: usize,
+    /// The number and the last of the failed reads, by mountpoint and cause.
+    failures: BTreeMap<(String, &'static str), (u64, String)>,
 }
 
 impl EventLog {
@@ -34,6 +37,29 @@ impl EventLog {
                 ring.bytes -= oldest.len();
             }
         }
+    }
+
+    /// Adds the error of a read, and counts it.
+    pub(crate) fn push_failure(&self, mountpoint: &str, cause: &'static str, error: String) {
+        self.push(&error);
+        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = ring.failures.entry((mountpoint.to_owned(), cause)).or_default();
+        *known = (known.0 + 1, error);
+    }
+
+    pub(crate) fn forget(&self, mountpoint: &str) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).failures.retain(|(of, _), _| of != mountpoint);
+    }
+
+    pub(crate) fn failures(&self) -> Vec<Failure> {
+        let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner).failures.clone();
+        let failure = |((mountpoint, cause), (count, error)): ((_, &str), _)| Failure {
+            mountpoint,
+            cause: cause.to_owned(),
+            count,
+            error,
+        };
+        failures.into_iter().map(failure).collect()
     }
 
     /// Returns the current contents.

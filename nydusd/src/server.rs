@@ -157,6 +157,7 @@ enum Call {
     PrefetchMetrics(Option<String>),
     CacheMetrics(Option<String>),
     Inflight,
+    Failures,
     Config(Option<String>),
     SetConfig(Option<String>, BTreeMap<String, String>),
     PutBlob,
@@ -203,6 +204,7 @@ impl Call {
             "/api/v1/metrics/backend" if get => without_body(Self::BackendMetrics(id())),
             "/api/v1/metrics/blobcache" if get => without_body(Self::CacheMetrics(id())),
             "/api/v1/metrics/inflight" if get => without_body(Self::Inflight),
+            "/api/v1/metrics/failures" if get => without_body(Self::Failures),
             "/api/v1/config" if get => without_body(Self::Config(id())),
             "/api/v1/config" if put => Ok(Self::SetConfig(id(), parse_body(body)?)),
             "/api/v1/metrics/prefetch" if get => without_body(Self::PrefetchMetrics(id())),
@@ -232,6 +234,7 @@ impl Call {
             | "/api/v1/metrics/backend"
             | "/api/v1/metrics/blobcache"
             | "/api/v1/metrics/inflight"
+            | "/api/v1/metrics/failures"
             | "/api/v1/config"
             | "/api/v1/metrics/prefetch"
             | "/api/v1/profile"
@@ -359,6 +362,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         Call::SendFd => event("Upgrade", blocking(&daemon, Daemon::send_fd).await?),
         Call::TakeOver => event("Upgrade", blocking(&daemon, Daemon::take_over).await?),
         Call::Events => Reply::json(&daemon.events().snapshot()),
+        Call::Failures => Reply::json(&daemon.events().failures()),
         Call::Backend(mountpoint) => metrics::superblock(&daemon, &mountpoint),
         Call::Mount(at, request) => mounted(blocking(&daemon, move |it| it.mount_request(&at, &request)).await?),
         Call::Remount(at, request) => mounted(blocking(&daemon, move |it| it.remount_request(&at, &request)).await?),

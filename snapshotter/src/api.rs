@@ -3,6 +3,7 @@
 pub mod authority;
 pub mod grpc;
 pub mod image_service;
+pub(crate) mod image_sizes;
 mod images;
 pub mod metrics;
 pub mod server;

@@ -11,6 +11,7 @@ use toml::Table;
 use crate::api::server::SocketOwner;
 use crate::cli::Cli;
 use crate::daemons::{Mode, Recovery};
+use crate::kubernetes;
 use crate::layout::{Layout, fits_socket};
 
 mod keys;
@@ -22,6 +23,7 @@ const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
+const KUBECONFIG: &str = "/etc/nydus/kubeconfig";
 /// containerd's default socket.
 const IMAGE_SERVICE: &str = "/run/containerd/containerd.sock";
 /// Upstream's default, in MB.
@@ -134,11 +136,18 @@ pub struct Settings {
     pub providers: Option<[PathBuf; 2]>,
     /// containerd's socket; `None` finds it from the calling process.
     pub(crate) containerd: Option<PathBuf>,
+    pub(crate) kubernetes: kubernetes::Settings,
 }
 
 impl From<Config> for Settings {
     fn from(config: Config) -> Self {
-        Self { config, sync_remove: false, providers: None, containerd: None }
+        Self {
+            config,
+            sync_remove: false,
+            providers: None,
+            containerd: None,
+            kubernetes: kubernetes::Settings::default(),
+        }
     }
 }
 
@@ -288,7 +297,12 @@ impl Config {
         let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
         let containerd =
             keys.text("containerd.address").map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
-        Ok((Settings { config, sync_remove, providers, containerd }, warnings))
+        let kubernetes = kubernetes::Settings {
+            kubeconfig: keys.text("remote.auth.kubeconfig_path").unwrap_or(KUBECONFIG).into(),
+            watches_secrets: keys.flag("remote.auth.enable_kubeconfig_keychain").unwrap_or(false),
+            event_node: (keys.flag("kubernetes.events") == Some(true)).then(|| node_name(&keys)).transpose()?,
+        };
+        Ok((Settings { config, sync_remove, providers, containerd, kubernetes }, warnings))
     }
 }
 
@@ -306,6 +320,13 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
         return bad(&format!("is too long for the sockets below it: use at most {max} bytes"));
     }
     Ok(())
+}
+
+/// kubelet's default is the host name in lower case.
+fn node_name(keys: &Keys) -> Result<String, ConfigError> {
+    let key = "kubernetes.node_name";
+    let host = || nix::sys::utsname::uname().map(|host| host.nodename().to_string_lossy().to_lowercase());
+    keys.text(key).map(str::to_owned).map_or_else(host, Ok).map_err(|error| value(key, format!("is needed: {error}")))
 }
 
 fn check_socket(key: &str, path: &Path) -> Result<(), ConfigError> {

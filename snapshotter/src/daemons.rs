@@ -31,6 +31,7 @@ use crate::status::SnapshotError;
 pub mod bootstrap;
 mod cache;
 mod error;
+pub(crate) mod failures;
 mod instance;
 mod lower;
 mod premount;

@@ -17,6 +17,7 @@ mod compat;
 pub mod config;
 mod containerd;
 pub mod daemons;
+mod kubernetes;
 pub mod labels;
 pub mod layout;
 pub mod meta;

@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use crate::auth::keychain::Keychain;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels::{self, Content};
-use crate::meta::{Kind, Location, Meta, Repository};
+use crate::meta::{Kind, Location, Meta, Record, Repository};
 use crate::status::{SnapshotError, full_text};
 
 /// How long a caller waits for a scan before it uses the recorded state.
@@ -78,6 +78,8 @@ pub(crate) struct Repositories {
     scanner: Mutex<Scanner>,
     /// All names of each lazy snapshot at the last scan, pulled or not.
     names: std::sync::Mutex<HashMap<u64, BTreeSet<Name>>>,
+    /// The chain IDs of the images that have a lazy snapshot, by their ID in CRI.
+    layers: std::sync::Mutex<HashMap<String, BTreeSet<String>>>,
     /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
     /// Whether a call has waited for containerd's location; only the first does.
@@ -105,8 +107,8 @@ struct LazySnapshot {
 
 impl Repositories {
     pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
-        let (address, caller, scanner, names, warned, awaited) = Default::default();
-        Self { meta, keychain, address, caller, scanner, names, warned, awaited }
+        let (address, caller, scanner, names, layers, warned, awaited) = Default::default();
+        Self { meta, keychain, address, caller, scanner, names, layers, warned, awaited }
     }
 
     /// Records the process behind a new connection, if it is containerd.
@@ -184,6 +186,12 @@ impl Repositories {
     pub(crate) async fn names(self: &Arc<Self>) -> HashMap<u64, BTreeSet<Name>> {
         self.refresh().await;
         self.names.lock().expect("not poisoned").clone()
+    }
+
+    /// Returns the chain IDs of each lazy image, by its ID in CRI.
+    pub(crate) async fn layers(self: &Arc<Self>) -> HashMap<String, BTreeSet<String>> {
+        self.refresh().await;
+        self.layers.lock().expect("not poisoned").clone()
     }
 
     /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
@@ -291,6 +299,13 @@ impl Repositories {
             (snapshot.id, images.flat_map(|(image, _)| &by_digest[image.target.digest.as_str()]).cloned().collect())
         };
         *self.names.lock().expect("not poisoned") = snapshots.iter().map(names_of).collect();
+        let lazy: HashSet<&String> = snapshots.iter().map(|snapshot| &snapshot.chain).collect();
+        let mut layers = HashMap::new();
+        for (target, ids) in chains.iter().filter(|(_, ids)| ids.iter().any(|id| lazy.contains(id))) {
+            let cri_ids = by_digest[target.digest.as_str()].iter().filter(|name| name.name.starts_with("sha256:"));
+            layers.extend(cri_ids.map(|id| (id.name.clone(), ids.clone())));
+        }
+        *self.layers.lock().expect("not poisoned") = layers;
 
         let mut changed = Vec::new();
         for LazySnapshot { id, chain, implied, repositories: before } in snapshots {
@@ -341,6 +356,11 @@ pub(crate) fn name_of(image: &Reference) -> String {
     format!("{}/{}", image.registry(), image.repository())
 }
 
+/// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
+pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
+    record.labels.get(labels::TARGET).map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
+}
+
 fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
     let mut found = Vec::new();
     for (name, record) in meta.list()? {
@@ -348,13 +368,11 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
         if record.kind != Kind::Committed || !content.is_image() {
             continue;
         }
-        // containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
-        let chain = record.labels.get(labels::TARGET).map_or_else(|| name.rsplit('/').next(), |id| Some(id.as_str()));
         // An eStargz layer may be below the images of other repositories, and never be mounted itself.
         let own = labels::reference(&record.labels).filter(|_| content == Content::Bootstrap);
         found.push(LazySnapshot {
             id: record.id,
-            chain: chain.unwrap_or_default().to_owned(),
+            chain: chain_id(&name, &record).to_owned(),
             implied: own.as_ref().map(name_of),
             repositories: meta.repositories(record.id)?,
         });

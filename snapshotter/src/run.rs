@@ -15,6 +15,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use crate::api::authority::Connection;
 use crate::api::grpc::Service;
 use crate::api::image_service::ImageService;
+use crate::api::image_sizes::ImageSizes;
 use crate::api::metrics::Metrics;
 use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
@@ -23,6 +24,7 @@ use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::template;
 use crate::daemons::{self, Daemons};
+use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
@@ -46,7 +48,7 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings { mut config, sync_remove, providers, containerd } = settings;
+    let Settings { mut config, sync_remove, providers, containerd, kubernetes } = settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
@@ -108,6 +110,13 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
     );
 
+    if kubernetes.watches_secrets {
+        tokio::spawn(keychain.secrets().clone().watch(kubernetes.kubeconfig.clone()));
+    }
+    if let Some(node) = kubernetes.event_node {
+        tokio::spawn(events::report(daemons.clone(), kubernetes.kubeconfig, node));
+    }
+
     let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
     let snapshots = Snapshots::new(
@@ -122,6 +131,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     snapshots.wait_for_removals(sync_remove);
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
+    let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
     // Before any nydusd starts: its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
     if let Some(listener) = metrics_listener {
@@ -157,8 +167,12 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     }
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let v1 = config.image_service.clone().map(|socket| ImageService::<false>::new(socket, keychain.clone()));
-    let alpha = config.image_service.clone().map(|socket| ImageService::<true>::new(socket, keychain));
+    let v1 = config
+        .image_service
+        .clone()
+        .map(|socket| ImageService::<false>::new(socket, keychain.clone()).with_sizes(&sizes));
+    let alpha =
+        config.image_service.clone().map(|socket| ImageService::<true>::new(socket, keychain).with_sizes(&sizes));
     let router = tonic::transport::Server::builder().add_service(service);
     let server = router.add_optional_service(v1).add_optional_service(alpha).serve_with_incoming_shutdown(
         UnixListenerStream::new(listener)

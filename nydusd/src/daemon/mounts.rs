@@ -67,6 +67,7 @@ impl Daemon {
         let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
         lock(&self.0.dynamic).remove(mounted_as);
         lock(&self.0.responses).remove(mounted_as);
+        self.0.events.forget(mounted_as);
         self.invalidate(&changed);
         tracing::info!(mountpoint, "unmounted");
         Ok(())

@@ -4,6 +4,7 @@ use std::io;
 
 use nix::errno::Errno;
 use nydus_rafs::FormatError;
+use nydus_registry::SourceError;
 
 use crate::fetch::ReadError;
 use crate::instance::InstanceError;
@@ -73,6 +74,25 @@ impl FsError {
             }
             Self::Reply(error) => error.get_ref().is_some_and(|cause| cause.is::<InstanceError>()),
             _ => false,
+        }
+    }
+
+    /// Classifies the error of a read for an operator.
+    pub(crate) fn cause(&self) -> &'static str {
+        match self {
+            Self::Read(ReadError::Unavailable { last: error, .. } | ReadError::TableSource { source: error, .. }) => {
+                match **error {
+                    SourceError::Denied { .. } => "denied",
+                    SourceError::Missing { .. } => "missing",
+                    SourceError::Outside { .. } => "corrupt",
+                    _ => "unavailable",
+                }
+            }
+            Self::Read(ReadError::Deadline { .. }) => "unavailable",
+            Self::Read(ReadError::Corrupt { .. } | ReadError::TableFormat { .. })
+            | Self::Format(_)
+            | Self::Gap { .. } => "corrupt",
+            _ => "other",
         }
     }
 

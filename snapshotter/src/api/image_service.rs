@@ -1,10 +1,11 @@
-//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets.
+//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets and to correct the sizes of lazy images.
 //!
 //! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for byte. The messages
 //! declare only the fields that are used, with the numbers of the published CRI.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,6 +18,7 @@ use tonic::server::NamedService;
 use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
+use super::image_sizes::{self, ImageSizes};
 use crate::auth::keychain::Keychain;
 use crate::labels::PullSecret;
 
@@ -56,6 +58,7 @@ struct Auth {
 pub struct ImageService<const ALPHA: bool> {
     containerd: Channel,
     keychain: Keychain,
+    sizes: Option<Arc<ImageSizes>>,
 }
 
 impl NamedService for ImageService<false> {
@@ -71,7 +74,11 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
     pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Self { containerd, keychain }
+        Self { containerd, keychain, sizes: None }
+    }
+
+    pub(crate) fn with_sizes(self, sizes: &Arc<ImageSizes>) -> Self {
+        Self { sizes: Some(sizes.clone()), ..self }
     }
 }
 
@@ -85,11 +92,43 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (channel, keychain) = (self.containerd.clone(), self.keychain.clone());
-        Box::pin(
-            async move { Ok(forward(channel, &keychain, request).await.unwrap_or_else(|status| status.to_http())) },
-        )
+        let Self { containerd, keychain, sizes } = self.clone();
+        let call = async move {
+            let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+            let response = forward(containerd, &keychain, request).await?;
+            match (sizes, method.as_str()) {
+                (Some(sizes), "ListImages" | "StreamImages") => {
+                    sizes.refresh().await;
+                    correct_sizes(response, &sizes).await
+                }
+                // Every start asks this, and only the lists decide what kubelet removes.
+                (Some(sizes), "ImageStatus") => correct_sizes(response, &sizes).await,
+                _ => Ok(response),
+            }
+        };
+        Box::pin(async move { Ok(call.await.unwrap_or_else(|status| status.to_http())) })
     }
+}
+
+async fn correct_sizes(response: Response<BoxBody>, sizes: &ImageSizes) -> Result<Response<BoxBody>, Status> {
+    // An error has no body.
+    if response.headers().contains_key("grpc-status") {
+        return Ok(response);
+    }
+    let ((parts, mut body), mut bytes) = (response.into_parts(), Vec::new());
+    while let Some(chunk) = body.data().await {
+        bytes.extend_from_slice(&chunk?);
+    }
+    let (trailers, (mut sender, corrected)) = (body.trailers().await?.unwrap_or_default(), Body::channel());
+    let bytes = image_sizes::correct(&bytes, &sizes.last()).unwrap_or(bytes);
+    tokio::spawn(async move {
+        if let Err(error) =
+            async { sender.send_data(bytes.into()).await.and(sender.send_trailers(trailers).await) }.await
+        {
+            tracing::debug!(%error, "the caller of the image service is gone");
+        }
+    });
+    Ok(Response::from_parts(parts, boxed(corrected)))
 }
 
 async fn forward(

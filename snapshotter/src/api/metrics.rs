@@ -12,6 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::daemons::Report;
+use crate::daemons::failures::FailedReads;
 use crate::snapshots::cache::Cache;
 
 /// The content type of [`Metrics::text`].
@@ -74,14 +75,15 @@ impl Metrics {
 
     /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
-        self.text_with(daemons, &[], cache, process)
+        self.text_with(daemons, &[], &[], cache, process)
     }
 
-    /// Like [`Self::text`], with the cache counters of each daemon.
+    /// Like [`Self::text`], with the cache counters of each daemon and the failed reads.
     pub(super) fn text_with(
         &self,
         daemons: &[Report],
         counters: &[(String, CacheReport)],
+        failures: &[FailedReads],
         cache: &Cache,
         process: Usage,
     ) -> String {
@@ -115,6 +117,13 @@ impl Metrics {
         }
         registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
         register_cache(&mut registry, counters);
+        let failed = Family::<_, Counter>::default();
+        for FailedReads { image, cause, count, .. } in failures {
+            // The encoder does not escape values.
+            let label = |text: &str| text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
+            failed.get_or_create(&[("image", label(image)), ("cause", label(cause))]).inc_by(*count);
+        }
+        registry.register("nydusd_failed_reads", "Reads that gave a container an I/O error", failed);
 
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a string cannot fail");

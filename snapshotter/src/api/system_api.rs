@@ -146,9 +146,9 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 }
 
 async fn show_metrics(State(sources): State<Sources>) -> Response {
-    let counters = sources.daemons.cache_counters().await;
+    let (counters, failures) = tokio::join!(sources.daemons.cache_counters(), sources.daemons.failed_reads());
     let text = tokio::task::spawn_blocking(move || {
-        sources.metrics.text_with(&sources.daemons.report(), &counters, &sources.cache, Usage::of("self"))
+        sources.metrics.text_with(&sources.daemons.report(), &counters, &failures, &sources.cache, Usage::of("self"))
     })
     .await;
     match text {

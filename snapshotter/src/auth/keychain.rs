@@ -11,16 +11,33 @@ use nydus_registry::registry::Reference;
 
 use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, lookup_with_timeout};
 use crate::auth::providers::Providers;
+use crate::kubernetes::secrets::Secrets;
 use crate::labels::PullSecret;
 
-/// The latest secret of each repository, and kubelet's credential providers. Cheap to clone.
+/// The latest secret of each repository, kubelet's credential providers, and the watched Secrets. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Keychain(Arc<Mutex<HashMap<(String, String), PullSecret>>>, Option<Arc<Providers>>);
+pub struct Keychain(Arc<Mutex<HashMap<(String, String), PullSecret>>>, Option<Arc<Providers>>, Arc<Secrets>);
 
 impl Keychain {
     /// Creates an empty keychain with these credential providers.
     pub fn with_providers(providers: Option<Providers>) -> Self {
-        Self(Arc::default(), providers.map(Arc::new))
+        Self(Arc::default(), providers.map(Arc::new), Arc::default())
+    }
+
+    pub(crate) fn secrets(&self) -> &Arc<Secrets> {
+        &self.2
+    }
+
+    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, kubelet's, those of earlier `pulls`, and the
+    /// other Secrets. kubelet's is never older than those of the pulls.
+    pub(crate) fn candidates(
+        &self,
+        image: &Reference,
+        pulls: Vec<PullSecret>,
+        rejected: &[ResolvedCredential],
+    ) -> Vec<PullSecret> {
+        let [successors, others] = self.2.find(image, rejected);
+        successors.into_iter().chain(self.find(image)).chain(pulls).chain(others).collect()
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.

@@ -221,7 +221,7 @@ fn without_content(error: &serde_saphyr::Error) -> String {
 }
 
 /// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path is a prefix.
-fn matches_image(pattern: &str, image: &str) -> bool {
+pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
     let split = |text: &str| -> (String, Option<String>, String) {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let (authority, path) = text.split_once('/').unwrap_or((text, ""));

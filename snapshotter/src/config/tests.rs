@@ -31,10 +31,9 @@ fn flags_override_file_and_defaults() {
 
 #[test]
 fn unknown_and_ignored_keys_warn() {
-    let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote.auth]\nenable_kubeconfig_keychain = true\n[new]\nx = 1";
+    let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote]\nconvert_vpc_registry = true\n[new]\nx = 1";
     let (_, warnings) = resolved(file, &Cli::default()).expect("valid");
-    for name in ["rot", "daemon.nydus_path", "daemon.failover_policy", "remote.auth.enable_kubeconfig_keychain", "new"]
-    {
+    for name in ["rot", "daemon.nydus_path", "daemon.failover_policy", "remote.convert_vpc_registry", "new"] {
         assert_eq!(
             warnings.iter().filter(|warning| warning.contains(&format!("key {name} "))).count(),
             1,

@@ -1,7 +1,7 @@
 //! Renews the pull credential of a mounted image.
 //!
 //! nydusd sends this request only after a rejection, so the credential in the image's configuration file is the rejected one. Its
-//! replacement comes from kubelet's pull secrets, the labels of later pulls of the repository, or Docker's configuration. It is returned,
+//! replacement comes from watched Secrets, kubelet's pull secrets, the labels of later pulls of the repository, or Docker's configuration. It is returned,
 //! and written to the file for a restarted nydusd. Once all credentials are rejected, the list of rejections is cleared, because a registry
 //! may accept one again.
 
@@ -42,9 +42,7 @@ impl Inner {
             && let Some(reference) = reference
         {
             let refused = self.record_rejection(image, template::credential(&template));
-            let mut pulls = self.pulls_of(&reference)?;
-            // kubelet's secret is never older than those in labels.
-            pulls.splice(0..0, self.settings.keychain.find(&reference));
+            let pulls = self.settings.keychain.candidates(&reference, self.pulls_of(&reference)?, &refused);
             let found = credentials::find_other(&pulls, reference.registry(), &refused);
             let provided = || self.settings.keychain.provided(&reference).filter(|found| !refused.contains(found));
             match found.or_else(provided) {

@@ -147,10 +147,10 @@ impl Inner {
     fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
         let RemoteSource { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
-        let mut pulls = Vec::from_iter(self.settings.keychain.find(&reference));
-        pulls.extend(secret.into_iter().chain(self.pulls_of(&reference)?));
+        let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
         let key = (image, name_of(&reference));
         let mut tried = self.tried_credentials.lock().remove(&key).filter(|_| refused).unwrap_or_default();
+        let pulls = self.settings.keychain.candidates(&reference, pulls, &tried);
         let untried = |found: &ResolvedCredential| !tried.contains(found);
         let found = credentials::find_other(&pulls, reference.registry(), &tried)
             .or_else(|| self.settings.keychain.provided(&reference).filter(untried))

@@ -28,6 +28,13 @@ async fn expect(client: &Client, limits: Limits, containers: u32) {
     }
 }
 
+pub(crate) async fn metrics(system: &std::path::Path) -> String {
+    let (mut stream, mut text) = (tokio::net::UnixStream::connect(system).await.expect("connected"), String::new());
+    stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n").await.expect("sent");
+    stream.read_to_string(&mut text).await.expect("read");
+    text
+}
+
 #[tokio::test]
 async fn daemon_learns_containers_and_limits() {
     for (mode, daemon, mountpoint) in [("shared", "shared", "/3"), ("dedicated", "image-3", "/")] {
@@ -86,9 +93,7 @@ async fn metrics_show_evictions_and_quota() {
     assert!(client.prune_cache(&Prune::default()).await.expect("pruned").freed > 0);
     let evicted = client.cache().await.expect("reported").directories[0].evicted_bytes;
 
-    let (mut stream, mut text) = (tokio::net::UnixStream::connect(system).await.expect("connected"), String::new());
-    stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n").await.expect("sent");
-    stream.read_to_string(&mut text).await.expect("read");
+    let text = metrics(&system).await;
     for sample in [
         &format!("nydusd_cache_evicted_bytes_total{{daemon_id=\"shared\"}} {evicted}\n"),
         "nydusd_cache_refetched_bytes_total{daemon_id=\"shared\"} ",

@@ -8,6 +8,7 @@ mod fixture;
 mod full_disk;
 mod golden;
 mod images;
+mod kubernetes;
 mod nerdctl;
 #[path = "../../../tests/harness/procfs.rs"]
 mod procfs;

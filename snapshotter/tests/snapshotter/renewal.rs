@@ -18,9 +18,9 @@ use base64::Engine as _;
 
 /// A registry with token authentication that accepts only the current password and token.
 #[derive(Clone)]
-struct Registry {
+pub(crate) struct Registry {
     host: String,
-    current: Arc<AtomicUsize>,
+    pub(crate) current: Arc<AtomicUsize>,
     blobs: PathBuf,
 }
 
@@ -28,12 +28,12 @@ fn auth(number: usize) -> String {
     base64::engine::general_purpose::STANDARD.encode(format!("puller:{}", password(number)))
 }
 
-fn password(number: usize) -> String {
+pub(crate) fn password(number: usize) -> String {
     format!("pass-word-{number}")
 }
 
 impl Registry {
-    async fn start(blobs: PathBuf) -> Self {
+    pub(crate) async fn start(blobs: PathBuf) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let host = listener.local_addr().expect("bound").to_string();
         let registry = Self { host, current: Arc::new(AtomicUsize::new(1)), blobs };
@@ -42,18 +42,18 @@ impl Registry {
         registry
     }
 
-    fn image(&self) -> String {
+    pub(crate) fn image(&self) -> String {
         format!("{}/team/golden:1", self.host)
     }
 
-    fn template(&self) -> String {
+    pub(crate) fn template(&self) -> String {
         // Small requests, so that most of the image stays cold.
         r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},"cache":{"type":"blobcache","config":{"keep_free":"0%"}}},
             "mode":"direct","digest_validate":false,"enable_xattr":true,"amplify_io":4096,"read_deadline":20}"#
             .to_owned()
     }
 
-    fn docker_config(&self, number: usize) -> String {
+    pub(crate) fn docker_config(&self, number: usize) -> String {
         format!(r#"{{"auths":{{"{}":{{"auth":"{}"}}}}}}"#, self.host, auth(number))
     }
 }
@@ -92,7 +92,7 @@ async fn handle(State(registry): State<Registry>, request: Request) -> Response 
 }
 
 /// Returns the non-empty regular files below `at`, sorted.
-fn files(at: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(at: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut waiting = vec![at.to_path_buf()];
     while let Some(directory) = waiting.pop() {
@@ -110,11 +110,11 @@ fn files(at: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads files in order until one fails; returns how many could be read.
-fn readable(files: &[PathBuf]) -> usize {
+pub(crate) fn readable(files: &[PathBuf]) -> usize {
     files.iter().take_while(|file| fs::read(file).is_ok()).count()
 }
 
-async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(act).await.expect("no panic")
 }
 

@@ -38,6 +38,18 @@ mod message {
         pub(super) image_ref: String,
     }
     #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Images {
+        #[prost(message, repeated, tag = "1")]
+        pub(super) images: Vec<Image>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Image {
+        #[prost(string, repeated, tag = "2")]
+        pub(super) repo_tags: Vec<String>,
+        #[prost(uint64, tag = "4")]
+        pub(super) size: u64,
+    }
+    #[derive(Clone, PartialEq, Message)]
     pub(super) struct Metadata {
         #[prost(string, tag = "1")]
         pub(super) name: String,
@@ -341,6 +353,13 @@ impl Cri {
             let _: message::Empty = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
         }
         Ok(())
+    }
+
+    /// Returns the size of an image in the list that kubelet's image collection uses.
+    pub async fn image_size(&self, image: &str) -> Result<u64> {
+        let list: message::Images = self.call("ImageService", "ListImages", message::Empty::default()).await?;
+        let found = list.images.iter().find(|listed| listed.repo_tags.iter().any(|tag| tag == image));
+        Ok(found.with_context(|| format!("{image} is not listed"))?.size)
     }
 
     /// Removes an image.

@@ -351,7 +351,13 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     images.pull_as(&setup.pause, USER, PASSWORD).await?;
     images.pull_as(&fixture.image(), USER, PASSWORD).await?;
     let container = idle(&containers, "reader", &fixture).await?;
+    let (manifest, unread) =
+        (containers.image_size(&fixture.image()).await?, images.image_size(&fixture.image()).await?);
     check(&containers, &container, 0, &node).await?;
+    let read_once = images.image_size(&fixture.image()).await?;
+    ensure!(0 < unread && unread + FILE_BYTES as u64 <= read_once, "sizes for kubelet: {unread}, then {read_once}");
+    ensure!(unread < manifest / 2, "kubelet is told {unread} of {manifest} bytes for an unread image");
+    ensure!(images.image_size(&setup.pause).await? == containers.image_size(&setup.pause).await?);
 
     // The secret expires under a running container; the error names the remedy.
     fixture.proxy.set_password("the next one");

@@ -39,7 +39,7 @@ impl Filesystem {
             Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
             Err(error) => {
                 let (mountpoint, offset, size) = (instance.mountpoint(), read.offset, read.size);
-                instance.events().push(&error.to_string());
+                instance.events().push_failure(mountpoint, error.cause(), error.to_string());
                 if error.is_logged() {
                     tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
                 } else {

@@ -1,0 +1,57 @@
+//! Collects the failed reads of all daemons, by image and cause.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nydusd::api::client::Client;
+use nydusd::api::failures::Failure;
+
+use super::{Daemons, Inner};
+use crate::status::SnapshotError;
+
+/// How long a daemon has to respond. Prometheus waits 10 s by default.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reads of one image that failed for one cause, since its nydusd started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FailedReads {
+    pub(crate) image: String,
+    pub(crate) cause: String,
+    pub(crate) count: u64,
+    /// The last one.
+    pub(crate) error: String,
+}
+
+impl Daemons {
+    /// Omits daemons that do not respond, or are of an earlier release.
+    pub(crate) async fn failed_reads(&self) -> Vec<FailedReads> {
+        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
+            let failures = Client::new(daemon.socket).with_timeout(TIMEOUT).failures().await;
+            let failures =
+                failures.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no failure metrics"));
+            failures.unwrap_or_default().into_iter().map(move |failure| (daemon.name.clone(), failure))
+        });
+        let failures: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
+        if failures.is_empty() {
+            return Vec::new();
+        }
+        self.inner.blocking(|inner| inner.by_image(failures)).await.unwrap_or_else(|error| {
+            tracing::warn!(error = error.full_text(), "cannot name the images whose reads have failed");
+            Vec::new()
+        })
+    }
+}
+
+impl Inner {
+    /// Two snapshots have one name after a tag has moved.
+    fn by_image(&self, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
+        let mut all = BTreeMap::new();
+        for (daemon, Failure { mountpoint, cause, count, error }) in failures {
+            let Some((instance, _)) = self.image_at(&daemon, &mountpoint)? else { continue };
+            let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
+            let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error };
+            all.entry((image, cause)).or_insert(new).count += count;
+        }
+        Ok(all.into_values().collect())
+    }
+}
