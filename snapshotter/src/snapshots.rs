@@ -474,7 +474,8 @@ impl Inner {
 
     fn walk(&self, id: u64) -> Result<Usage> {
         let upper = self.layout.upper(id);
-        usage::of(&upper).map_err(SnapshotError::io("measuring", &upper))
+        // The trailing slash follows the link of an adopted layer.
+        usage::of(&upper.join("")).map_err(SnapshotError::io("measuring", &upper))
     }
 
     fn measure(&self, id: u64) -> Result<Usage> {

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nydus_registry::private::{self, is_full};
 use nydusd::fuse::owners::Owners;
 
@@ -64,22 +64,33 @@ impl Inner {
     /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.
     pub(super) fn mount_idmapped(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
         let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else { return Ok(()) };
-        if self.layout.upper_for(id, *first).is_dir() {
-            return Ok(());
-        }
         let path = self.layout.ids_of(id);
-        // A kill or a reboot may have left the mountpoint.
-        self.unmount_idmapped(id)?;
-        private::create_dir(&path).map_err(SnapshotError::io("creating", &path))?;
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
-        owners.mount(&self.layout.snapshots(), &path).map_err(|error| {
-            SnapshotError::Unimplemented(format!(
-                "ID-mapped mount of {} failed ({error}): it needs Linux 5.19 and file system support; remove \
-                 \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the \
-                 IDs",
-                self.layout.snapshots().display()
-            ))
-        })
+        let map_ids = |source: &Path, target: &Path| {
+            owners.mount(source, target).map_err(|error| {
+                SnapshotError::Unimplemented(format!(
+                    "ID-mapped mount of {} failed ({error}): it needs Linux 5.19 and file system support; remove \
+                     \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the \
+                     IDs",
+                    source.display()
+                ))
+            })
+        };
+        if !self.layout.upper_for(id, *first).is_dir() {
+            // A kill or a reboot may have left the mountpoint.
+            self.unmount_idmapped(id)?;
+            private::create_dir(&path).map_err(SnapshotError::io("creating", &path))?;
+            map_ids(&self.layout.snapshots(), &path)?;
+        }
+        // An adopted layer is a link to a directory of overlayfs, which needs a mount of its own.
+        for layer in &chain.local {
+            let Ok(adopted) = fs::read_link(self.layout.upper_for(id, *layer)) else { continue };
+            // Otherwise that mount would propagate to `snapshots/`, where a removal would delete overlayfs's files.
+            mount(None::<&str>, &path, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)
+                .map_err(|error| SnapshotError::io("isolating", &path)(error.into()))?;
+            map_ids(adopted.parent().unwrap_or(&adopted), &path.join(layer.to_string()))?;
+        }
+        Ok(())
     }
 
     fn unmount_idmapped(&self, id: u64) -> Result<()> {

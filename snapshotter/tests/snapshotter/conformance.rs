@@ -393,6 +393,10 @@ async fn user_namespace_maps_plain_image() {
         drop(at);
         fixture.commit(name, &key, none()).await.expect("committed");
     }
+    // The lower layer becomes an adopted one.
+    let (layer, adopted) = (fixture.root().join("snapshots/1/fs"), fixture.dir.path().join("overlayfs/fs"));
+    fs::create_dir(adopted.parent().expect("a parent")).expect("made");
+    fs::rename(&layer, &adopted).and_then(|()| std::os::unix::fs::symlink(&adopted, &layer)).expect("linked");
     let map = labels(&[
         ("containerd.io/snapshot/uidmapping", "0:100000:1000"),
         ("containerd.io/snapshot/gidmapping", "0:200000:1000,1000:5:1"),
@@ -426,4 +430,10 @@ async fn user_namespace_maps_plain_image() {
     }
     let layer = mounted(&fixture.view("v", "two").await.expect("viewed"));
     assert_eq!(fs::read_to_string(layer.path().join("one")).expect("read"), "one", "the image is as it was");
+    drop(layer);
+    for key in ["v", "two", "one"] {
+        fixture.remove(key).await.expect("removed");
+    }
+    fixture.cleanup().await.expect("cleaned up");
+    assert!(adopted.join("one").exists(), "an adopted layer belongs to overlayfs");
 }
