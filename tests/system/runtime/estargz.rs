@@ -119,6 +119,11 @@ async fn lazy_image_matches_unpacked() -> Result<()> {
     ensure!(!fixture.stack.log().contains(UNPACKED), "a layer was unpacked:\n{}", fixture.stack.log());
     fixture.check(&image, "check")?;
 
+    // Each layer has a bootstrap, but there is one image.
+    let mut ls = Command::new(nydus_tests::process::bin("nydusctl")?);
+    let listed = run(ls.args(["cache", "ls", "--no-mirror", "--root"]).arg(fixture.stack.dir.join("snap")))?;
+    ensure!(listed.matches(&image).count() == 1 && !listed.contains("no image"), "{listed}");
+
     let lazy = fixture.read(&layers, "nydus")?;
     run(fixture.stack.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
     let mut unpacked = fixture.read(&layers, "overlayfs")?;
