@@ -36,7 +36,9 @@ pub(crate) fn run() -> Result<()> {
         read_all(port, &digests)?;
         std::thread::sleep(SETTLE_TIME);
         let megabytes = |mirror: &Process| -> Result<f64> {
-            Ok(memory_usage(mirror.pid().as_raw().unsigned_abs(), Memory::Anonymous).context("the mirror has ended")? as f64 / 1e6)
+            Ok(memory_usage(mirror.pid().as_raw().unsigned_abs(), Memory::Anonymous).context("the mirror has ended")?
+                as f64
+                / 1e6)
         };
         let (descriptors, memory) =
             (std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count(), megabytes(&mirror)?);
