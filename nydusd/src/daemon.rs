@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use nydus_registry::http::Pools;
+use nydus_registry::space::Limits;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -26,8 +27,10 @@ use crate::instance::{Instance, InstanceError};
 use crate::log::LevelControl;
 use crate::reader::Store;
 
+mod cache;
 mod mounts;
 mod reopen;
+mod sweeper;
 mod takeover;
 
 pub use takeover::Termination;
@@ -136,6 +139,8 @@ struct Inner {
     pools: Pools,
     state: Mutex<State>,
     stores: Mutex<HashMap<PathBuf, Store>>,
+    /// By directory, for a successor.
+    cache_limits: Mutex<BTreeMap<String, Limits>>,
     /// Mountpoints with an operation in progress. `changed` is notified when one ends.
     busy_mountpoints: Mutex<HashSet<String>>,
     changed: Condvar,
@@ -163,7 +168,7 @@ impl Daemon {
     /// Creates a daemon in state INIT.
     pub fn new(settings: Settings, runtime: Handle) -> Self {
         let state = State { reported: DaemonState::Init, session: None, ending: Ending::Stop };
-        Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             settings,
             runtime,
             namespace: Namespace::default(),
@@ -171,6 +176,7 @@ impl Daemon {
             pools: Pools::default(),
             state: Mutex::new(state),
             stores: Mutex::default(),
+            cache_limits: Mutex::default(),
             busy_mountpoints: Mutex::default(),
             changed: Condvar::new(),
             dynamic: Mutex::default(),
@@ -180,7 +186,9 @@ impl Daemon {
             takeover_socket: Mutex::default(),
             session_started: Notify::new(),
             ending: CancellationToken::new(),
-        }))
+        });
+        sweeper::start(Arc::downgrade(&inner));
+        Self(inner)
     }
 
     /// Mounts and serves: INIT to RUNNING.

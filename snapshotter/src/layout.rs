@@ -8,7 +8,7 @@
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
 //!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
-//!       socket/own.sock                        the snapshotter's API for nydusd: credentials and sources
+//!       socket/own.sock                        the snapshotter's API for nydusd (credentials, sources) and nydusctl (images)
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of eStargz indexing
 //!       cache/                                 blob caches, unless the template names another directory
@@ -48,7 +48,11 @@ impl Layout {
     /// Makes the directories below the root private, including those that an earlier release left accessible.
     pub(crate) fn make_private(&self) -> io::Result<()> {
         for directory in [self.snapshots(), self.ids(), self.root.join("socket")] {
-            private::own_dir(&directory)?;
+            match private::own_dir(&directory) {
+                // An earlier release did not create it, and only a running snapshotter can free space.
+                Err(error) if directory == self.ids() && private::is_full(&error) => {}
+                result => result?,
+            }
         }
         for directory in [self.configurations(), self.logs(), self.index(), self.cache()] {
             private::tighten(&directory);

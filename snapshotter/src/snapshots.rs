@@ -161,6 +161,7 @@ impl Snapshots {
                 }
                 made
             })?;
+            inner.daemons.containers_changed();
             Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
         })
         .await
@@ -227,6 +228,7 @@ impl Snapshots {
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let record = self.blocking(move |inner| inner.meta.commit(&name, &key, &labels)).await?;
+        self.inner.daemons.containers_changed();
         if labels::content(&record.labels) == Content::Bootstrap {
             self.inner.daemons.mount_ahead(&record);
         }
@@ -250,6 +252,7 @@ impl Snapshots {
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
         let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
+        self.inner.daemons.containers_changed();
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();
@@ -476,8 +479,11 @@ impl Inner {
 
     fn measure(&self, id: u64) -> Result<Usage> {
         let usage = self.walk(id)?;
-        self.meta.measured(id, usage)?;
-        Ok(usage)
+        match self.meta.measured(id, usage) {
+            // kubelet needs the figure most on a full disk. The next call measures again.
+            Err(error) if error.is_full() => Ok(usage),
+            stored => stored.map(|()| usage),
+        }
     }
 }
 

@@ -3,9 +3,11 @@
 mod daemon;
 mod disk;
 mod disks;
+mod eviction;
 mod failover;
 mod fixture;
 mod identity;
+mod idle;
 mod kills;
 mod operations;
 mod outages;

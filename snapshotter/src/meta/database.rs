@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::private;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
+use super::storage::Storage;
 use crate::status::SnapshotError;
 
 /// How long to wait for another process, which may be exiting, to close the database.
@@ -21,7 +22,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 pub(super) struct Database {
     path: PathBuf,
     /// `None` after an I/O error.
-    open: RwLock<Option<redb::Database>>,
+    open: RwLock<Option<(redb::Database, Storage)>>,
 }
 
 impl Database {
@@ -31,21 +32,46 @@ impl Database {
 
     /// Runs `work` in a read transaction.
     pub(super) fn read<T>(&self, work: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| work(&db.begin_read()?))
+        self.with(|db, _| work(&db.begin_read()?))
     }
 
-    /// Runs `work` in a write transaction, and commits if it succeeds.
+    /// Runs `work` in a write transaction, and commits durably if it succeeds. Fails if the space for removals cannot be reserved.
     pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| {
+        self.with(|db, storage| {
             let txn = db.begin_write()?;
+            storage.flush().and_then(|()| storage.reserve()).map_err(|error| self.failed(error))?;
             // Dropping the transaction rolls it back.
+            let result = work(&txn)?;
+            txn.commit()?;
+            storage.flush().map_err(|error| self.failed(error))?;
+            Ok(result)
+        })
+    }
+
+    /// Like [`Self::write`], but succeeds on a full disk, if need be before the commit is durable. `work` must not add more than it removes.
+    pub(super) fn write_reserved<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+        self.with(|db, storage| {
+            let txn = db.begin_write()?;
+            match storage.flush().and_then(|()| storage.reserve()) {
+                Err(error) if private::is_full(&error) => tracing::debug!("disk is full; removing anyway"),
+                result => result?,
+            }
             let result = work(&txn)?;
             txn.commit()?;
             Ok(result)
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
+    /// A full disk does not close the database, which would drop the removals that wait for space.
+    fn failed(&self, error: std::io::Error) -> SnapshotError {
+        if private::is_full(&error) {
+            SnapshotError::io("reserving space for", &self.path)(error)
+        } else {
+            error.into()
+        }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&redb::Database, &Storage) -> Result<T>) -> Result<T> {
         let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if guard.is_none() {
             drop(guard);
@@ -57,12 +83,12 @@ impl Database {
             drop(closed);
             guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let Some(db) = guard.as_ref() else {
+        let Some((db, storage)) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
                 "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
-        let result = work(db);
+        let result = work(db, storage);
         let failed = matches!(&result, Err(SnapshotError::Records(error))
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
         drop(guard);
@@ -73,15 +99,15 @@ impl Database {
     }
 }
 
-fn open(path: &Path) -> Result<redb::Database> {
+fn open(path: &Path) -> Result<(redb::Database, Storage)> {
     let started = Instant::now();
     // The labels in it contain pull secrets.
     private::tighten(path);
-    let created = private::options().write(true).create(true).truncate(false).open(path);
-    drop(created.map_err(SnapshotError::io("opening", path))?);
     loop {
-        match redb::Database::create(path) {
-            Ok(db) => return Ok(db),
+        let file = private::options().read(true).write(true).create(true).truncate(false).open(path);
+        let storage = Storage::new(file.map_err(SnapshotError::io("opening", path))?)?;
+        match redb::Builder::new().create_with_backend(storage.clone()) {
+            Ok(db) => return Ok((db, storage)),
             Err(redb::DatabaseError::DatabaseAlreadyOpen) if started.elapsed() < OPEN_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::sync::{Arc, PoisonError};
 
+use nydus_registry::space::Limits;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -12,7 +13,7 @@ use crate::backend_source::Responses;
 use crate::fuse::NodeId;
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
-use crate::instance::{Instance, SavedSpec};
+use crate::instance::{Instance, Progress, SavedSpec};
 
 /// Runtime settings, by mountpoint.
 pub(crate) type RuntimeSettings = BTreeMap<String, BTreeMap<String, String>>;
@@ -40,6 +41,9 @@ pub(crate) struct Saved {
     /// The snapshotter's responses, by mountpoint.
     #[serde(default, rename = "answers")]
     pub(crate) responses: BTreeMap<String, Responses>,
+    /// By cache directory.
+    #[serde(default)]
+    pub(crate) cache_limits: BTreeMap<String, Limits>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +59,8 @@ pub(crate) struct Image {
     mount: u16,
     #[serde(rename = "recipe")]
     saved_spec: Arc<RawValue>,
+    #[serde(default)]
+    pub(crate) progress: Progress,
 }
 
 /// The name encodes the ID mapping.
@@ -96,10 +102,9 @@ impl Saved {
             mount: pseudo.mount.map(|mount| mount.0),
         };
         let image = |(mount, instance): (&MountIndex, &Arc<Instance>)| {
-            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()? })
+            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()?, progress: instance.progress() })
         };
-        let lost =
-            table.lost.iter().map(|(mount, saved_spec)| Ok(Image { mount: mount.0, saved_spec: saved_spec.clone() }));
+        let lost = table.lost.values().cloned().map(Ok);
         let view =
             |(mount, view): (&MountIndex, &View)| SavedView { mount: mount.0, of: view.of.0, name: text(&view.name) };
         Ok(Self {
@@ -115,7 +120,12 @@ impl Saved {
             values,
             certificates,
             responses,
+            cache_limits: BTreeMap::new(),
         })
+    }
+
+    pub(crate) fn with_cache_limits(self, cache_limits: BTreeMap<String, Limits>) -> Self {
+        Self { cache_limits, ..self }
     }
 
     /// Installs this tree in `namespace`, with the images that were reopened.
@@ -145,7 +155,7 @@ impl Saved {
         let lost = self.images.into_iter().filter(|image| !mounts.contains_key(&image.mount()));
         let table = Table {
             nodes,
-            lost: lost.map(|image| (image.mount(), image.saved_spec)).collect(),
+            lost: lost.map(|image| (image.mount(), image)).collect(),
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
             identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),
