@@ -25,7 +25,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(32);
 /// `keep_free` spares data of this age: a pulled image is prefetched before its first container exists.
 const GRACE: Duration = Duration::from_secs(3);
 /// How long other daemons have to evict their part.
-const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The tick while there are other daemons: their writers wait for this one.
+const SHARED_TICK: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Pressure {
@@ -77,7 +79,8 @@ impl Evictor {
         let (mut ticked, mut written) = (Instant::now(), 0);
         loop {
             let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
-            let request = shared.room.next_request(if is_busy { QUICK_TICK } else { TICK });
+            let tick = if self.has_peers { SHARED_TICK } else { TICK };
+            let request = shared.room.next_request(if is_busy { QUICK_TICK } else { tick });
             let Some(dir) = dir.upgrade().filter(|_| !shared.room.is_closed()) else { return };
             if ticked.elapsed() >= TICK {
                 ticked = Instant::now();
