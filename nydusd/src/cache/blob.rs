@@ -247,6 +247,10 @@ impl BlobCache {
         Stored::Memory
     }
 
+    pub(super) fn is_in_memory(&self, chunk: &Chunk) -> bool {
+        self.shared.memory.get(self.key(chunk)).is_some()
+    }
+
     fn key(&self, chunk: &Chunk) -> (usize, u64) {
         (std::ptr::from_ref(self).addr(), chunk.plain.start)
     }

@@ -19,7 +19,7 @@ use super::memory::MemoryFallback;
 use super::room::Room;
 use super::usage::Usage;
 use super::view::CachedBlob;
-use super::{evictor, layout};
+use super::{evictor, layout, memory};
 
 /// Time for a killed process to release its lock on a cache file.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
@@ -130,6 +130,13 @@ impl CacheDir {
     /// Returns whether the quota allows any file.
     pub(crate) fn keeps_files(&self) -> bool {
         self.path().is_some() && self.limits().quota != Some(0)
+    }
+
+    /// Returns how many stored bytes one kind of prefetch may be ahead of its reader. More would be evicted before it is read: the plain
+    /// bytes are larger, and there may be several readers.
+    pub(crate) fn max_ahead(&self) -> u64 {
+        let is_on_disk = self.path().is_some() && self.shared.room.admits();
+        (if is_on_disk { self.shared.room.capacity() } else { memory::CAPACITY as u64 }) / 8
     }
 
     /// Returns the bytes that prefetch of whole images may add.

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_registry::space::{Disk, Size};
 
 use super::directory::{CacheDir, Shared};
-use super::eviction::{Candidate, Holdings, Outcome, Rank};
+use super::eviction::{Candidate, Holding, Holdings, Outcome, Rank};
+use super::file;
 use super::inventory::Inventory;
 use super::peers::{self, Member, Peer, Status};
 use super::room::{Measurement, Plan, Request};
@@ -26,6 +27,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(32);
 const GRACE: Duration = Duration::from_secs(3);
 /// How long other daemons have to evict their part.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for other daemons to publish their status, when all have met the limits at once. Each would evict the whole excess.
+const JOIN_DELAY: Duration = Duration::from_millis(1500);
 /// The tick while there are other daemons: their writers wait for this one.
 const SHARED_TICK: Duration = Duration::from_millis(250);
 
@@ -42,6 +45,7 @@ enum Pressure {
 struct Evictor {
     path: PathBuf,
     member: Option<Member>,
+    joined: Option<Instant>,
     has_peers: bool,
     /// What the last round left.
     pressure: Pressure,
@@ -123,7 +127,7 @@ impl Evictor {
 
     /// Returns `false` if the writers got less credit than they should.
     fn round(&mut self, dir: &CacheDir, request: Request) -> bool {
-        let survey = self.survey(dir, request);
+        let (pressure, survey) = (self.pressure(dir), self.survey(dir, request));
         let (mut plan, mut freed) = (survey.plan, 0);
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
@@ -136,7 +140,8 @@ impl Evictor {
         if plan.credit < request.write && freed == 0 && !peers_may_help {
             dir.shared.room.give_up();
         }
-        self.pressure = self.pressure(dir);
+        // A rise during this round causes another.
+        self.pressure = pressure.min(self.pressure(dir));
         self.backoff = match self.pressure {
             _ if peers_may_help => QUICK_TICK,
             Pressure::None => Duration::ZERO,
@@ -201,6 +206,7 @@ impl Evictor {
             Some(member) => self.member.insert(member),
             None => self.member.insert(Member::join(&self.path)?),
         };
+        self.joined.get_or_insert_with(Instant::now);
         member.status = status;
         member.publish()
     }
@@ -209,6 +215,13 @@ impl Evictor {
     fn evict(&mut self, dir: &CacheDir, Survey { measured, plan, holdings, peers }: Survey, request: Request) -> u64 {
         let (disk, limits) = (measured.disk, dir.shared.room.limits());
         let recent = millis(SystemTime::now() - GRACE);
+        let is_unknown = |holding: &Holding| holding.open.is_none() && file::is_locked(&self.path.join(&holding.name));
+        if self.joined.is_some_and(|at| at.elapsed() < JOIN_DELAY)
+            && (peers.iter().any(|peer| peer.status.evictable.is_none()) || holdings.0.iter().any(is_unknown))
+        {
+            self.waiting_since = Some(Instant::now());
+            return 0;
+        }
         let mut candidates = holdings.candidates(|holding| plan.any > 0 || !holding.in_use);
         let trusts_peers = self.waiting_since.is_none_or(|since| since.elapsed() < PEER_TIMEOUT);
         let (own, asked) = divide(plan, recent, &candidates, if trusts_peers { &peers } else { &[] });
@@ -216,11 +229,17 @@ impl Evictor {
             asked.into_iter().for_each(|peer| peers[peer].wake());
             self.waiting_since = self.waiting_since.or((plan.any > 0).then(Instant::now));
         }
-        let force = (disk.is_full() || request.no_space) && measured.used > disk.working_minimum() && plan.any > 0;
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
         }
-        let Outcome { freed, in_use, kept } = holdings.evict(dir, &mut dir.checks(), candidates, own, force);
+        let Outcome { mut freed, mut in_use, kept } = holdings.evict(dir, &mut dir.checks(), candidates, own, false);
+        // Data without a source is lost to its containers, so only as much goes as it takes to make the disk usable.
+        let forced =
+            own.min(disk.shortfall()).min(measured.used.saturating_sub(disk.working_minimum())).saturating_sub(freed);
+        if forced > 0 && plan.any > 0 {
+            let lost = holdings.evict(dir, &mut dir.checks(), holdings.candidates(|it| it.in_use), forced, true).freed;
+            (freed, in_use) = (freed + lost, in_use + lost);
+        }
         tracing::debug!(dir = %self.path.display(), freed, in_use, used = measured.used, ?plan, "evicted");
         let sizes = format!(
             "the cache has {}, and {} of {} are free",

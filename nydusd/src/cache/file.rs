@@ -138,6 +138,11 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
     }
 }
 
+/// Returns whether a process has the data file at `path` open.
+pub(super) fn is_locked(path: &Path) -> bool {
+    lock(path, false).is_ok_and(|lock| lock.is_none())
+}
+
 pub(super) fn locked() -> io::Error {
     io::Error::new(io::ErrorKind::WouldBlock, "another process has it open")
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use nydus_rafs::BlobId;
 
 /// Bytes, for all blobs of a directory.
-const CAPACITY: usize = 32 << 20;
+pub(super) const CAPACITY: usize = 32 << 20;
 /// What an entry takes besides its bytes.
 const OVERHEAD: usize = 128;
 const WARN_INTERVAL: Duration = Duration::from_secs(30);

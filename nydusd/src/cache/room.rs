@@ -144,6 +144,12 @@ impl Room {
         !state.is_stuck && state.limits.is_none_or(|limits| limits.quota != Some(0))
     }
 
+    /// Returns the most that the cache can hold at the moment.
+    pub(super) fn capacity(&self) -> u64 {
+        let state = self.state();
+        state.limits.map_or(u64::MAX, |limits| limits.budget(state.disk, state.used).hard)
+    }
+
     /// Returns the bytes that fit without evicting data in use, and 0 below `keep_free`.
     pub(super) fn spare(&self) -> u64 {
         let state = self.state();

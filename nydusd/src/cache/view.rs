@@ -58,6 +58,11 @@ impl CachedBlob {
         matches!(self.state(at), ChunkState::Absent | ChunkState::Unverified)
     }
 
+    /// Returns whether the memory fallback has a chunk.
+    pub(crate) fn is_in_memory(&self, at: usize) -> bool {
+        self.cache.is_in_memory(self.layout.chunk(at))
+    }
+
     /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which are checked when read.
     pub(crate) fn absent(&self, chunks: Range<usize>) -> impl Iterator<Item = usize> {
         let admits = self.cache.admits();

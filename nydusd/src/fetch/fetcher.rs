@@ -136,7 +136,8 @@ impl Fetcher {
         let (cached, priority) = (self.cached().await?, mirror_priority(permit.as_ref()));
         let signal = DemandSignal::new(priority.clone());
         let claim = |at| if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) { Some(claim) } else { None };
-        let mut claims: Vec<Claim> = group.into_iter().filter_map(claim).collect();
+        let mut claims: Vec<Claim> =
+            group.into_iter().filter(|&at| !cached.is_in_memory(at)).filter_map(claim).collect();
         if claims.iter().any(Claim::is_unverified) {
             let (fetcher, cached) = (self.clone(), cached.clone());
             claims = blocking(move || fetcher.revalidate(&cached, claims).1).await.unwrap_or_default();

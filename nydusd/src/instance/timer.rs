@@ -55,9 +55,9 @@ mod tests {
             now += Duration::from_secs(period);
             let loads = timer.has_expired(now);
             if loads {
-                timer.reloaded(now)
+                timer.reloaded(now);
             } else {
-                timer.touch(now)
+                timer.touch(now);
             }
             loads
         };

@@ -80,7 +80,7 @@ impl ReadAhead {
 
     fn start(&self, Plan { read, reach, priority }: Plan) {
         let Some(cached) = self.blob.try_cached() else { return };
-        let end = cached.span(read.clone()).end.saturating_add(reach);
+        let end = cached.span(read.clone()).end.saturating_add(reach.min(self.blob.context.dir.max_ahead()));
         let stored_len = |at: usize| {
             let stored = &cached.layout.chunks().get(at)?.stored;
             (stored.end <= end).then_some(stored.end - stored.start)

@@ -29,7 +29,8 @@ const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
 /// Fetches `wanted` in order, at up to `rate` bytes per second (0: no limit).
 pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
-    let requests = plan(wanted, MAX_BYTES);
+    let room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
+    let requests = plan(wanted, MAX_BYTES.min(room));
     forecast.expect(request_numbers(&requests));
     let failures = &Failures::default();
     let requests = requests.into_iter().enumerate().collect();

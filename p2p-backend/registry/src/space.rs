@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 use std::str::FromStr;
 
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 
@@ -83,7 +84,10 @@ impl Disk {
         let stat = nix::sys::statvfs::statvfs(path)?;
         let bytes = |blocks| stat.fragment_size().saturating_mul(blocks);
         let size = bytes(stat.blocks());
-        Ok(Self { size, available: if size == 0 { u64::MAX } else { bytes(stat.blocks_available()) } })
+        // btrfs allocates only at writeback, up to 30 s after a write.
+        let unallocated = if statfs(path)?.filesystem_type() == BTRFS_SUPER_MAGIC { unwritten_bytes() } else { 0 };
+        let available = bytes(stat.blocks_available()).saturating_sub(unallocated);
+        Ok(Self { size, available: if size == 0 { u64::MAX } else { available } })
     }
 
     /// Returns the bytes that a cache keeps regardless of the shares, so that starts and the cluster work on a disk that others fill.
@@ -98,8 +102,26 @@ impl Disk {
 
     /// Returns whether writes are about to fail.
     pub fn is_full(self) -> bool {
-        self.available < FULL.0 && self.is_below(FULL.1)
+        self.shortfall() > 0
     }
+
+    /// Returns the bytes to free so that a full disk is not; 0 for another.
+    pub fn shortfall(self) -> u64 {
+        FULL.0.min(FULL.1.of(self.size)).saturating_sub(self.available)
+    }
+}
+
+/// Returns whether less than `share` of the inodes are free on the file system of `path`. Some file systems have no such limit.
+pub fn lacks_inodes(path: &Path, share: Share) -> io::Result<bool> {
+    let stat = nix::sys::statvfs::statvfs(path)?;
+    Ok(stat.files_available() < share.of(stat.files()))
+}
+
+/// Returns the dirty pages of all file systems; 0 without `/proc`.
+fn unwritten_bytes() -> u64 {
+    let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let fields = memory.lines().filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
+    fields.filter_map(|field| field.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() << 10
 }
 
 /// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.

@@ -53,7 +53,9 @@ impl RelatedFetcher {
             let cached = blob.cached().await?;
             wanted.extend(cached.absent(cached.layout.covering(plain)).map(|at| (blob.clone(), at)));
         }
-        let requests = merge(&wanted, GAP).into_iter().map(|request| self.send(request, priority));
+        let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
+        let fits = |request: &ChunkRequest| room.checked_sub(request.stored).inspect(|left| room = *left).is_some();
+        let requests = merge(&wanted, GAP).into_iter().take_while(fits).map(|request| self.send(request, priority));
         requests.collect::<FuturesUnordered<_>>().try_collect().await
     }
 

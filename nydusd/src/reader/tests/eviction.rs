@@ -262,8 +262,14 @@ fn shares_give_way_to_other_programs() {
     assert_eq!(counts()[0], 20);
     eventually("the eviction has ended", || allocated(fixture.store.dir()) < 21 * CHUNK);
     leave(0);
-    eventually("a full disk takes the rest", || counts()[0] <= 10);
-    assert!(counts()[0] >= 9, "the working minimum stays: {:?}", counts());
+    eventually("the disk is not full", || free() >= 1);
+    fixture.dir().prune(|_, _| false, 0).unwrap();
+    assert!((12..20).contains(&counts()[0]), "no more is lost than needed: {:?}", counts());
+    eventually("only the working minimum is left", || {
+        leave(0);
+        counts()[0] <= 10
+    });
+    assert!(counts()[0] >= 9, "{:?}", counts());
 }
 
 #[test]
@@ -349,4 +355,32 @@ fn verify_removes_silent_corruption() {
     open.check(&blob, 0..open.len());
     closed.check(&fixture.open(&closed), 0..closed.len());
     assert_eq!(fixture.requests(), 2);
+}
+
+#[test]
+fn readahead_stays_within_small_cache() {
+    let (dir, sample) = (tempfile::tempdir().unwrap(), sample(1, 120));
+    let fixture = Fixture::new(dir.path(), Options { readahead: 32, amplify: 1 << 20, ..exact() }, Fake::default());
+    fixture.limit(quota(16 * CHUNK), &Mounts::default().with(&sample, true));
+    let blob = fixture.open(&sample);
+    for chunk in &sample.chunks {
+        sample.check(&blob, chunk.plain.clone());
+        // The reader is slower than its source.
+        eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2);
+    }
+    assert!(fixture.dir().history().refetched.get() <= 12 * CHUNK, "{:?}", fixture.dir().history());
+    assert!(blob.counters().prefetch_chunks.get() > 0);
+}
+
+#[test]
+fn lowered_quota_is_divided_among_daemons() {
+    let dir = tempfile::tempdir().unwrap();
+    let daemons = [1, 2, 3].map(|seed| {
+        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), sample(seed, 10));
+        (fixture.fill(&sample), Mounts::default().with(&sample, true), fixture)
+    });
+    daemons.iter().rev().for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
+    eventually("the quota holds", || allocated(dir.path()) <= 16 * CHUNK);
+    let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
+    assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, whoever has them: {counts:?}");
 }

@@ -2,14 +2,14 @@
 //!
 //! Every write measures the disk, because other programs fill it too. Eviction looks at all pieces, and so frees a batch at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_rafs::Digest;
 use nydus_registry::private;
-use nydus_registry::space::{Budget, Disk};
+use nydus_registry::space::{Budget, Disk, lacks_inodes};
 
 use super::{Pin, Store};
 use crate::cache::eviction::{Candidate, Load, choose, fits};
@@ -76,6 +76,9 @@ impl Store {
         if lock(&self.evicted).remove(&pin.digest(), claim.piece()) {
             self.metrics.refetched.inc_by(length);
         }
+        if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
+            self.free_inodes();
+        }
         // A block each for the map, the attestations and the extents.
         let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { 3 * BLOCK };
         let Some(_room) = self.make_room(cost) else {
@@ -133,6 +136,17 @@ impl Store {
         let used = self.used();
         let most = used.saturating_sub(bytes);
         self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true).0 > 0
+    }
+
+    /// Evicts a batch of small blobs: each takes an inode, and they can use up those long before the bytes.
+    fn free_inodes(&self) {
+        let (_alone, index) = (lock(&self.evicting), self.index());
+        let awake = index.awake.values().filter(|blob| blob.is_small()).map(|blob| blob.digest());
+        let small: HashSet<Digest> = awake.chain(index.asleep.keys().copied()).collect();
+        drop(index);
+        let used = self.used();
+        let budget = Budget { soft: used.saturating_sub(1), hard: u64::MAX };
+        self.evict(used, budget, batch(small.len() as u64 * BLOCK), |digest| small.contains(digest));
     }
 
     /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.

@@ -141,6 +141,22 @@ async fn full_disk_replaces_oldest_pieces() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn small_blobs_leave_inodes_free() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=64m,nr_inodes=50") else { return };
+    let shares = ExtraConfig::parse("keep_free = \"20%\"", Path::new("test")).unwrap();
+    let node = Node::with_extra(config(dir.path(), &[&origin], ""), shares, origin.name()).await;
+    let large = blob(&origin, 2 * MIB, 99);
+    read(&node, &origin, &large).await;
+    for number in 0..60 {
+        read(&node, &origin, &blob(&origin, 100, 100 + number)).await;
+        node.until(FINISHED, number + 2).await;
+    }
+    assert!(nix::sys::statvfs::statvfs(dir.path()).unwrap().files_free() >= 7);
+    assert_eq!(read(&node, &origin, &large).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleted_cache_comes_back() {
     let (root, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let (dir, blobs) = (root.path().join("data"), [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)]);
