@@ -108,7 +108,9 @@ impl BlobReader {
             some if some < chunks.len() => self.counters().partial_hits.add(1),
             _ => {}
         }
-        let miss = self.prefetcher.on_miss(&self.readahead, chunks.clone(), missing > 0);
+        // If a hit in memory counted, each would move the read-ahead window by one chunk, with a request of its own.
+        let waits = chunks.clone().any(|at| cached.state(at) != ChunkState::Ready && !cached.is_in_memory(at));
+        let miss = self.prefetcher.on_miss(&self.readahead, chunks.clone(), waits);
         let mut fetched = Ok(ChunkBytes::new());
         if missing > 0 {
             let began = Instant::now();

@@ -6,14 +6,19 @@ use std::sync::atomic::Ordering;
 use nix::sys::signal::Signal;
 
 use crate::daemon::{Daemon, config};
-use crate::node::{Node, ask, cluster, cluster_with, until};
+use crate::node::{Node, ask, cluster, until};
 use crate::registry::{Registry, blob, random_bytes};
 
-fn set_quota(nodes: &mut [Node], quotas: &[&str]) {
-    for (node, quota) in nodes.iter_mut().zip(quotas) {
+/// A node has new ports after it is configured, so each is done before the next joins.
+fn cluster_with_quotas(registry: &Registry, keys: &str, quotas: &[&str]) -> Vec<Node> {
+    let mut nodes: Vec<Node> = Vec::new();
+    for quota in quotas {
+        let mut node = Node::start_with(&registry.name, 7, nodes.first().as_slice(), keys);
         node.configure("keep_free", &format!("quota = \"{quota}\"\nkeep_free"));
+        nodes.push(node);
     }
     nodes.iter().for_each(|node| node.wait_for_members(nodes.len()));
+    nodes
 }
 
 #[test]
@@ -22,8 +27,7 @@ fn small_caches_fail_no_read() {
     let path = blob("some/repo", &content);
     for trust in ["members", "proof"] {
         let registry = Registry::start(content.clone());
-        let mut nodes = cluster_with(&registry, 3, &format!("trust = \"{trust}\""));
-        set_quota(&mut nodes, &["0", "12MiB"]);
+        let nodes = cluster_with_quotas(&registry, &format!("trust = \"{trust}\""), &["0", "12MiB", "20GiB"]);
         let read = |node: &Node| assert!(node.get(&path) == (200, content.to_vec()), "{trust}");
         std::thread::scope(|scope| nodes.iter().for_each(|node| _ = scope.spawn(move || read(node))));
         nodes.iter().for_each(read);

@@ -384,3 +384,16 @@ fn lowered_quota_is_divided_among_daemons() {
     let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
     assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, whoever has them: {counts:?}");
 }
+
+#[test]
+fn quota_zero_merges_small_requests() {
+    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(1, &[500; 600]));
+    let fixture = Fixture::new(dir.path(), Options { readahead: 8, amplify: 16 << 10, ..exact() }, Fake::default());
+    fixture.limit(quota(0), &Mounts::default().with(&sample, true));
+    let blob = fixture.open(&sample);
+    for chunk in &sample.chunks {
+        sample.check(&blob, chunk.plain.clone());
+        eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2);
+    }
+    assert!(fixture.requests() < 60, "{} requests", fixture.requests());
+}
