@@ -10,10 +10,12 @@ units='nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service'
 
 usage() {
   cat <<EOF
-usage: $0 [install|remove|purge]
+usage: $0 [install [--no-mirror] | remove | purge [--force]]
   install  install or upgrade in $prefix; keeps /etc/nydus and running containers (default)
+           --no-mirror: keep nydus-p2p.service off, until /etc/nydus/nydus-p2p.disabled is deleted
   remove   stop the services and delete the programs
   purge    also delete /etc/nydus, and the state and caches in their default directories
+           --force: even if containerd still has snapshots there
 EOF
 }
 
@@ -40,6 +42,7 @@ install_files() {
     [ -e /etc/nydus/$file ] || install -D -m 644 etc/$file /etc/nydus/$file
   done
   [ -e /etc/nydus/config.json ] || install -m 600 etc/config.json /etc/nydus/
+  [ "$flag" != --no-mirror ] || : >/etc/nydus/nydus-p2p.disabled
   if [ -f $manifest ]; then
     grep -vxF "$files" $manifest | delete_listed
   elif has systemctl; then
@@ -54,6 +57,7 @@ remove_files() {
     [ ! -e $prefix/bin/containerd-nydus-grpc ] || fail "the programs in $prefix/bin were not installed by this script"
     return
   fi
+  has pgrep || fail "pgrep is missing: install procps"
   $prefix/lib/shoal/lifecycle stop
   if has systemctl; then systemctl --quiet disable $units; fi
   delete_listed <$manifest
@@ -61,16 +65,14 @@ remove_files() {
   if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 }
 
-action=${1:-install}
-case $action in
-  install | remove | purge) ;;
+case ${1:-} in --no-mirror) set -- install "$@" ;; esac
+action=${1:-install} flag=${2:-}
+case $action${flag:+ $flag}${3:+ $3} in
+  install | 'install --no-mirror' | remove | purge | 'purge --force') ;;
   -h | --help) usage; exit ;;
   *) usage >&2; exit 2 ;;
 esac
 [ "$(id -u)" = 0 ] || fail "run this as root"
-has pgrep || fail "pgrep is missing: install procps"
 [ ! -e /usr/lib/shoal/lifecycle ] || fail "the Debian package shoal is installed: use apt-get instead"
 if [ "$action" = install ]; then install_files; else remove_files; fi
-if [ "$action" = purge ]; then
-  rm -rf --one-file-system /var/lib/containerd/io.containerd.snapshotter.v1.nydus /var/lib/nydus-p2p /run/containerd-nydus /etc/nydus
-fi
+if [ "$action" = purge ]; then lib/shoal/lifecycle purge "$flag"; fi

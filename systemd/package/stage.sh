@@ -5,7 +5,7 @@ umask 022
 programs=$(realpath "$1") prefix=$2 stage=$(realpath -m "$3")
 cd "$(dirname "$0")/../.."
 
-for program in containerd-nydus-grpc nydusd nydusctl nydusify nydus-image nydus-p2p; do
+for program in containerd-nydus-grpc nydusd nydusctl nydusify nydus-image nydus-p2p shoal-node; do
   install -D -t "$stage/bin" "$programs/$program"
   "$programs/$program" --generate-manual "$stage/share"
 done
@@ -23,6 +23,6 @@ install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
 install -m 600 config/nydusd-config.json "$stage/etc/config.json"
 # Minimal systems drop share/doc, and the setup needs the samples.
 install -D -m 644 -t "$stage/share/shoal" config/*.{toml,json}
-for page in ./*.md LICENSE docs/* config/* systemd/README.md; do
+for page in ./*.md LICENSE docs/* config/*.* systemd/README.md; do
   install -D -m 644 "$page" "$stage/share/doc/shoal/$page"
 done

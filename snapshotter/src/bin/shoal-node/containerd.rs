@@ -1,0 +1,335 @@
+//! The node's containerd: its program, files and socket, and changes of its configuration.
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use nydus_snapshotter::config::Config;
+use toml_edit::Item;
+
+use crate::Node;
+use crate::client::Client;
+use crate::document::Document;
+use crate::journal::{self, Change, Journal, Reader};
+use crate::service::{self, Service};
+use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
+
+const CONFIG: &str = "/etc/containerd/config.toml";
+pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
+/// The start of a new file. Every containerd from 1.6 on reads this version.
+const EMPTY: &str = "version = 2\n";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Containerd {
+    pub(crate) service: Service,
+    pub(crate) version: (u32, u32),
+    pub(crate) config: PathBuf,
+    pub(crate) socket: PathBuf,
+}
+
+impl Containerd {
+    pub(crate) async fn find(node: &Node) -> Result<Self> {
+        let service = match &node.containerd {
+            Some(socket) => {
+                let stream = tokio::net::UnixStream::connect(socket).await;
+                let peer = stream.and_then(|stream| stream.peer_cred());
+                let peer = peer.with_context(|| format!("connecting to {}", socket.display()))?;
+                let service = Service::of_process(peer.pid().context("the socket's process is not visible here")?)?;
+                let name = service.program.file_name().unwrap_or_default().to_string_lossy();
+                ensure!(
+                    ["containerd", "k3s"].contains(&&*name),
+                    "{} belongs to {name}: give --containerd the socket of containerd",
+                    socket.display()
+                );
+                service
+            }
+            None => Service::find("containerd")?
+                .context("containerd is not running and has no unit: install and start it")?,
+        };
+        Self::of(service, node.containerd.clone())
+    }
+
+    pub(crate) fn of(service: Service, socket: Option<PathBuf>) -> Result<Self> {
+        let printed = service::output(command(&service).arg("--version"))?;
+        let version =
+            service::version(&printed).with_context(|| format!("containerd's version is unreadable: {printed}"))?;
+        // k3s hides the arguments of its containerd.
+        let rancher =
+            ["k3s", "rke2"].into_iter().find(|name| service.unit.as_ref().is_some_and(|unit| unit.starts_with(name)));
+        let config = service.path_flag(&["config", "c"]).unwrap_or_else(|| match rancher {
+            Some(name) => format!("/var/lib/rancher/{name}/agent/etc/containerd/config.toml").into(),
+            None => CONFIG.into(),
+        });
+        let socket = socket.or(service.path_flag(&["address", "a"]));
+        let socket = socket.or(rancher.map(|_| "/run/k3s/containerd/containerd.sock".into()));
+        let mut found = Self { service, version, config, socket: socket.clone().unwrap_or(SOCKET.into()) };
+        // A file that containerd rejects is reported by the step that needs it.
+        if let (None, Ok(Dump(dump))) = (socket, found.dump()) {
+            let paths = [&["plugins", "io.containerd.server.v1.grpc", "address"][..], &["grpc", "address"]];
+            let address = paths.into_iter().filter_map(|path| dump.string(path)).find(|address| !address.is_empty());
+            found.socket = address.unwrap_or(SOCKET).into();
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn check_version(&self) -> Result<()> {
+        let (major, minor) = self.version;
+        ensure!(self.version >= (1, 6), "containerd {major}.{minor} is too old: Shoal needs 1.6 or newer");
+        Ok(())
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::at(&self.socket)
+    }
+
+    /// Has containerd's program load its files.
+    pub(crate) fn dump(&self) -> Result<Dump> {
+        let mut command = command(&self.service);
+        if self.config.exists() {
+            command.arg("--config").arg(&self.config);
+        }
+        let printed = service::output(command.args(["config", "dump"]));
+        let printed = printed.with_context(|| format!("containerd rejects {} or an import", self.config.display()))?;
+        Ok(Dump(Document::parse(&printed).context("reading `containerd config dump`")?))
+    }
+
+    /// Says what the operator has to do with the lines, if the file cannot be changed here.
+    pub(crate) fn manual_step(&self) -> Option<String> {
+        let config = self.config.display();
+        if self.config.components().any(|part| part.as_os_str() == "rancher") {
+            let template = if self.version.0 > 1 { "config-v3.toml.tmpl" } else { "config.toml.tmpl" };
+            let template = self.config.with_file_name(template);
+            return Some(format!(
+                "k3s and RKE2 regenerate {config}: make these changes in the template {} (if there is none, start with a copy \
+                 of the file), run `systemctl add-wants UNIT nydus-snapshotter.service` for their unit, and restart it",
+                template.display()
+            ));
+        }
+        if self.config.starts_with("/var/snap/microk8s") {
+            return Some(format!(
+                "MicroK8s regenerates {config}: make these changes in containerd-template.toml beside it, and restart MicroK8s"
+            ));
+        }
+        self.service.own_unit("containerd").is_none().then(|| {
+            format!("containerd has no systemd unit of its own: make these changes in {config}, or in what generates it, and restart containerd")
+        })
+    }
+
+    /// Returns the main file and its imports, in the order in which containerd loads them.
+    fn files(&self, dump: &Dump) -> Result<Vec<PathBuf>> {
+        let imports = |file: &Document| {
+            let list = file.get(&["imports"]).and_then(Item::as_array);
+            list.map(|list| list.iter().filter_map(|path| path.as_str().map(PathBuf::from)).collect::<Vec<_>>())
+        };
+        let listed = imports(&dump.0).unwrap_or_default();
+        let (mut files, mut next) = (vec![self.config.clone()], 0);
+        while let Some(path) = files.get(next).cloned() {
+            // From 2.2 on there are imports by default.
+            let default = (next == 0 && self.version >= (2, 2)).then(|| listed.clone());
+            for pattern in imports(&load(&path)?.1).or(default).unwrap_or_default() {
+                // containerd 1.6 looks for a relative pattern in its working directory.
+                let is_pattern = pattern.to_string_lossy().contains('*');
+                let base = if is_pattern && self.version < (1, 7) {
+                    &self.service.directory
+                } else {
+                    path.parent().unwrap_or(&path)
+                };
+                for import in expand(&base.join(pattern)) {
+                    if !files.contains(&import) {
+                        files.push(import);
+                    }
+                }
+            }
+            next += 1;
+        }
+        Ok(files)
+    }
+
+    /// Returns the changes that bring containerd up to `stage`; none if it is there, however it got there.
+    pub(crate) fn additions(&self, snapshotter: &Config, stage: Stage) -> Result<Vec<Change>> {
+        self.check_version()?;
+        let dump = self.dump()?;
+        if dump.missing(&snapshotter.address, stage).is_empty() {
+            return Ok(Vec::new());
+        }
+        let paths = self.files(&dump)?;
+        let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| load(path)).collect::<Result<_>>()?;
+        let plugin =
+            Plugin { address: &snapshotter.address, root: &snapshotter.root, remap_ids: service::kernel()? >= (5, 19) };
+        settings::add(&mut files, self.version.0, plugin, stage)
+            .with_context(|| format!("editing {}", self.config.display()))?;
+        let edits = paths.iter().zip(texts).zip(files);
+        Ok(edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect())
+    }
+
+    /// Returns the changes that take containerd back to `stage`.
+    pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
+        let mut changes = Vec::new();
+        for path in journal.with_edited(Reader::Containerd, self.files(&self.dump()?)?) {
+            let (Some(before), mut file) = load(&path)? else { continue };
+            let after = match journal.history(Reader::Containerd, &path) {
+                Some(history) if stage == Stage::Absent && history.is_restorable(Some(&before)) => {
+                    history.original.clone()
+                }
+                history => {
+                    let original = history.map_or(Some(&*before), |history| history.original.as_deref());
+                    settings::remove(&mut file, &Document::parse(original.unwrap_or(EMPTY))?, stage)?;
+                    Some(file.text())
+                }
+            };
+            changes.extend(Change::new(&path, Some(before), after));
+        }
+        Ok(changes)
+    }
+
+    /// Returns the stage of the running process, which may have read other files than those on disk.
+    pub(crate) async fn running_stage(&self, root: &Path) -> Result<Stage> {
+        let client = self.client().impatient();
+        let is_ours =
+            |directory: PathBuf| directory == root || directory.ends_with("io.containerd.snapshotter.v1.nydus");
+        Ok(match client.has_snapshotter(NYDUS).await? {
+            false => Stage::Absent,
+            true if self.has_cri().await? && is_ours(client.image_directory().await?) => Stage::Selected,
+            true => Stage::Registered,
+        })
+    }
+
+    pub(crate) async fn has_cri(&self) -> Result<bool> {
+        let plugins = self.client().impatient().plugins().await?;
+        Ok(plugins
+            .iter()
+            .any(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri" && plugin.error.is_none()))
+    }
+
+    /// Returns why CRI has failed; `None` if it runs or is disabled.
+    pub(crate) async fn cri_error(&self) -> Result<Option<String>> {
+        let plugins = self.client().impatient().plugins().await?;
+        let mut all = plugins.into_iter().filter(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri");
+        Ok(all.find_map(|plugin| Some(plugin.error?.message)))
+    }
+
+    /// Restarts containerd, and waits for it, and for CRI if that ran before.
+    pub(crate) async fn restart(&self, had_cri: bool) -> Result<()> {
+        let unit = self.service.own_unit("containerd").context("containerd has no systemd unit of its own")?;
+        let client = self.client().impatient();
+        service::restart(unit, async || match self.has_cri().await? {
+            true => client.image_directory().await.map(drop),
+            false => Ok(()),
+        })
+        .await?;
+        if had_cri && !self.has_cri().await? {
+            bail!("containerd's CRI did not start: {}", self.cri_error().await?.unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Runs `steps`, which change files through the journal. If they fail, containerd gets its earlier files back.
+    pub(crate) async fn transaction(
+        &self,
+        journal: &mut Journal,
+        steps: impl AsyncFnOnce(&mut Transaction<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let interrupted = journal.is_pending(Reader::Containerd);
+        // A containerd that is down has no CRI to lose.
+        let had_cri = self.has_cri().await.unwrap_or(false);
+        let mut transaction = Transaction { containerd: self, journal, had_cri, interrupted, restarted: interrupted };
+        let Err(error) = steps(&mut transaction).await else { return journal.settle(Reader::Containerd) };
+        let restarted = transaction.restarted;
+        if !journal.is_pending(Reader::Containerd) {
+            return Err(error);
+        }
+        let undo = async {
+            journal.roll_back(Reader::Containerd)?;
+            if restarted {
+                self.dump()?;
+                self.restart(had_cri).await?;
+            }
+            journal.settle(Reader::Containerd)
+        };
+        Err(match undo.await {
+            Ok(()) => error.context("containerd's configuration was restored"),
+            Err(second) => error.context(format!("containerd also fails with its earlier configuration ({second:#})")),
+        })
+    }
+}
+
+/// Changes of containerd's configuration that stand or fall together.
+#[derive(Debug)]
+pub(crate) struct Transaction<'a> {
+    containerd: &'a Containerd,
+    pub(crate) journal: &'a mut Journal,
+    had_cri: bool,
+    /// A killed run has changed files, and may not have restarted containerd.
+    interrupted: bool,
+    restarted: bool,
+}
+
+impl Transaction<'_> {
+    /// Writes the files, has `check` judge containerd's reading of them, and restarts it if they changed or it is `stale`.
+    pub(crate) async fn apply(
+        &mut self,
+        changes: &[Change],
+        stale: bool,
+        check: impl Fn(&Dump) -> Result<()>,
+    ) -> Result<()> {
+        self.journal.apply(Reader::Containerd, changes)?;
+        check(&self.containerd.dump()?)?;
+        if std::mem::take(&mut self.interrupted) || stale || !changes.is_empty() {
+            self.restarted = true;
+            self.containerd.restart(self.had_cri).await?;
+        }
+        Ok(())
+    }
+}
+
+fn command(service: &Service) -> Command {
+    use std::os::unix::process::CommandExt as _;
+    let mut command = Command::new(&service.program);
+    // k3s is one program that acts by the name under which it is called.
+    command.arg0("containerd").current_dir(&service.directory);
+    command
+}
+
+fn load(path: &Path) -> Result<(Option<String>, Document)> {
+    let text = journal::read(path)?;
+    let file = Document::parse(text.as_deref().unwrap_or(EMPTY));
+    Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))
+}
+
+/// Returns the existing files that match an absolute pattern, sorted.
+fn expand(pattern: &Path) -> Vec<PathBuf> {
+    let mut found = vec![PathBuf::new()];
+    for part in pattern.components() {
+        found = match part {
+            Component::Normal(name) if name.as_encoded_bytes().iter().any(|byte| b"*?[".contains(byte)) => {
+                // As in containerd, a directory that cannot be read has no matches.
+                let entries = found.iter().flat_map(fs::read_dir).flatten().flatten();
+                let entries =
+                    entries.filter(|entry| matches(name.as_encoded_bytes(), entry.file_name().as_encoded_bytes()));
+                entries.map(|entry| entry.path()).collect()
+            }
+            _ => found.iter().map(|path| path.join(part)).collect(),
+        };
+    }
+    found.retain(|path| path.is_file());
+    found.sort();
+    found
+}
+
+/// Matches `*`, `?` and `[a-z]`.
+fn matches(pattern: &[u8], name: &[u8]) -> bool {
+    match (pattern, name) {
+        ([b'*', rest @ ..], _) => (0..=name.len()).any(|skipped| matches(rest, &name[skipped..])),
+        ([b'[', rest @ ..], [byte, name @ ..]) => rest.iter().position(|byte| *byte == b']').is_some_and(|end| {
+            let class = &rest[..end];
+            let in_range = class.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(byte));
+            (in_range || class.contains(byte)) != class.starts_with(b"^") && matches(&rest[end + 1..], name)
+        }),
+        ([first, rest @ ..], [byte, name @ ..]) => (*first == b'?' || first == byte) && matches(rest, name),
+        _ => pattern.is_empty() && name.is_empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

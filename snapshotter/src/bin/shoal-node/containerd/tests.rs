@@ -1,0 +1,265 @@
+//! Edits of real files, judged by the installed containerd and by those in `SHOAL_CONTAINERD`.
+
+use nydus_test_support::needs::{Need, met, program};
+
+use super::*;
+
+const SAMPLE: &str = include_str!("../../../../../config/containerd.toml");
+const DEBIAN: &str = r#"version = 2
+
+[plugins]
+  [plugins."io.containerd.grpc.v1.cri"]
+    [plugins."io.containerd.grpc.v1.cri".cni]
+      bin_dir = "/usr/lib/cni"
+  [plugins."io.containerd.internal.v1.opt"]
+    path = "/var/lib/containerd/opt"
+"#;
+const DISCARDING: &str = r#"# Managed by us.
+version = 2
+
+[plugins."io.containerd.grpc.v1.cri".containerd]
+# Saves space.
+discard_unpacked_layers = true   # since March
+snapshotter = 'overlayfs'
+
+[plugins.'io.containerd.grpc.v1.cri'.cni]
+bin_dir = "/usr/lib/cni"
+# The end.
+"#;
+const DOTTED: &str = r#"version = 2
+plugins."io.containerd.grpc.v1.cri".cni.bin_dir = "/usr/lib/cni"
+oom_score = 0
+plugins."io.containerd.grpc.v1.cri".containerd.discard_unpacked_layers = true
+"#;
+const INLINE: &str = r#"version = 2
+proxy_plugins = { other = { type = "snapshot", address = "/run/other.sock" } }
+[plugins]
+"io.containerd.grpc.v1.cri" = { cni = { bin_dir = "/usr/lib/cni" } }
+"io.containerd.transfer.v1.local" = { unpack_config = [{ platform = "linux", snapshotter = "native" }] }
+"#;
+const VERSION_1: &str =
+    "[plugins.cri.containerd]\n  snapshotter = \"overlayfs\"\n[plugins.cri.cni]\n  bin_dir = \"/usr/lib/cni\"\n";
+
+/// A containerd with its files in a directory.
+struct Fixture {
+    containerd: Containerd,
+    journal: Journal,
+    snapshotter: Config,
+    directory: tempfile::TempDir,
+}
+
+fn all() -> Vec<Fixture> {
+    if !met(&[Need::Program("containerd")]) {
+        return Vec::new();
+    }
+    let others = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
+    let programs = program("containerd").into_iter().chain(std::env::split_paths(&others).filter(|path| path.exists()));
+    let fixture = |program| {
+        let directory = tempfile::tempdir()?;
+        let args = vec![format!("--config={}/config.toml", directory.path().display())];
+        let service = Service { program, args, pid: None, unit: None, directory: "/".into() };
+        let containerd = Containerd::of(service, Some(directory.path().join("unused.sock")))?;
+        fs::write(&containerd.config, EMPTY)?;
+        let snapshotter = Config::load(&Default::default())?.0;
+        anyhow::Ok(Fixture { containerd, journal: Journal::open(directory.path())?, snapshotter, directory })
+    };
+    programs.map(|program| fixture(program).expect("containerd runs")).collect()
+}
+
+impl Fixture {
+    fn write(&self, name: &str, text: &str) {
+        journal::replace(&self.directory.path().join(name), Some(text), 0o644).expect("written");
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.path().join(name)).expect("read")
+    }
+
+    fn install(&mut self) -> Dump {
+        for stage in [Stage::Registered, Stage::Selected] {
+            let changes = self.containerd.additions(&self.snapshotter, stage).expect("planned");
+            self.journal.apply(Reader::Containerd, &changes).expect("written");
+        }
+        self.journal.settle(Reader::Containerd).expect("saved");
+        let (dump, version) = (self.containerd.dump().expect("accepted"), self.containerd.version);
+        let missing = dump.missing(&self.snapshotter.address, Stage::Selected);
+        assert!(missing.is_empty(), "{version:?} lacks {missing:?}:\n{}", self.read("config.toml"));
+        dump
+    }
+
+    fn retire(&mut self) {
+        for stage in [Stage::Registered, Stage::Absent] {
+            let changes = self.containerd.removals(&self.journal, stage).expect("planned");
+            self.journal.apply(Reader::Containerd, &changes).expect("written");
+            if stage == Stage::Registered {
+                assert_eq!(self.containerd.dump().expect("accepted").stage(), stage);
+            }
+        }
+        self.journal.settle(Reader::Containerd).expect("saved");
+    }
+
+    /// Installs and retires, and checks that the operator's lines stay meanwhile.
+    fn round_trip(&mut self, text: &str) {
+        self.write("config.toml", text);
+        self.install();
+        let installed = self.read("config.toml");
+        let is_ours = |line: &&str| {
+            ["snapshotter", "discard_", "disable_snapshot", "{", "unpack_config"].iter().any(|key| line.contains(key))
+        };
+        for line in text.lines().filter(|line| !is_ours(line)) {
+            assert!(installed.lines().any(|kept| kept == line), "lost {line:?}:\n{installed}");
+        }
+        assert_eq!(
+            installed.matches('\r').count(),
+            if text.contains('\r') { installed.matches('\n').count() } else { 0 }
+        );
+        self.retire();
+        assert_eq!(self.read("config.toml"), text, "{:?}", self.containerd.version);
+    }
+}
+
+#[test]
+fn each_version_returns_to_same_bytes() {
+    for mut node in all() {
+        let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
+        for text in
+            [&*default, DEBIAN, VERSION_1, "", "disabled_plugins = [\"cri\"]\n\n#root = \"/var/lib/containerd\"\n"]
+        {
+            node.round_trip(text);
+        }
+    }
+}
+
+#[test]
+fn each_spelling_returns_to_same_bytes() {
+    for mut node in all() {
+        let windows = DISCARDING.replace('\n', "\r\n");
+        for text in [DISCARDING.trim_end(), &windows, DOTTED, INLINE] {
+            node.round_trip(text);
+        }
+        // containerd 2.x rejects a byte order mark.
+        if node.containerd.version.0 == 1 {
+            node.round_trip(&format!("\u{feff}{windows}"));
+        }
+    }
+}
+
+#[test]
+fn retire_keeps_later_edits() {
+    let edit = |text: &str| text.replace("/usr/lib/cni", "/opt/cni").replace("version = 2", "# Ours.\nversion = 2");
+    for mut node in all() {
+        for text in [DEBIAN, DISCARDING, &DISCARDING.replace('\n', "\r\n")] {
+            let edit =
+                |edited: &str| edit(edited).replace("Ours.\n", &format!("Ours.{}", crate::document::line_end(text)));
+            node.write("config.toml", text);
+            node.install();
+            node.write("config.toml", &edit(&node.read("config.toml")));
+            node.retire();
+            assert_eq!(node.read("config.toml"), edit(text), "{:?}", node.containerd.version);
+        }
+        for text in [DOTTED, INLINE] {
+            node.write("config.toml", text);
+            node.install();
+            node.write("config.toml", &edit(&node.read("config.toml")));
+            node.retire();
+            let meaning = |text: &str| toml::from_str::<toml::Table>(text).expect("valid");
+            assert_eq!(meaning(&node.read("config.toml")), meaning(&edit(text)));
+        }
+    }
+}
+
+#[test]
+fn imports_do_not_override_settings() {
+    for mut node in all() {
+        let main = format!("imports = [\"{}/conf.d/*.toml\"]\n{DEBIAN}", node.directory.path().display());
+        let newer = "[plugins.\"io.containerd.cri.v1.images\"]\nsnapshotter = \"overlayfs\"\n";
+        let files =
+            [("config.toml", &*main), ("conf.d/a.toml", &[DISCARDING, newer].concat()), ("conf.d/b.toml", EMPTY)];
+        files.iter().for_each(|(name, text)| node.write(name, text));
+        assert!(node.install().0.text().contains("/usr/lib/cni"));
+        node.retire();
+        files.iter().for_each(|(name, text)| assert_eq!(node.read(name), *text));
+    }
+}
+
+#[test]
+fn manual_installation_is_recognized() {
+    for mut node in all() {
+        let own = format!("{DEBIAN}# Our last line.\n");
+        node.write("config.toml", &[&own, &*SAMPLE.replace("version = 2\n", "")].concat());
+        assert_eq!(node.containerd.additions(&node.snapshotter, Stage::Selected).expect("planned"), []);
+        node.retire();
+        assert_eq!(node.read("config.toml"), own);
+    }
+}
+
+#[test]
+fn created_file_is_deleted() {
+    // Without the file, containerd's program reads the one of this machine, so only the edits are checked.
+    for mut node in all() {
+        let path = node.containerd.config.clone();
+        fs::remove_file(&path).expect("removed");
+        let mut files = [load(&path).expect("a new file").1];
+        let plugin = Plugin { address: &node.snapshotter.address, root: &node.snapshotter.root, remap_ids: true };
+        settings::add(&mut files, node.containerd.version.0, plugin, Stage::Selected).expect("added");
+        node.journal
+            .apply(Reader::Containerd, Change::new(&path, None, Some(files[0].text())).as_slice())
+            .expect("written");
+        node.install();
+        node.retire();
+        assert!(!path.exists());
+    }
+}
+
+#[test]
+fn version_4_gets_only_new_section() {
+    let text = "version = 4\n\n[plugins.'io.containerd.server.v1.grpc']\n  address = '/run/c.sock'\n";
+    let original = Document::parse(text).expect("valid");
+    let mut files = [original.clone()];
+    let plugin = Plugin { address: Path::new("/s"), root: Path::new("/r"), remap_ids: false };
+    settings::add(&mut files, 2, plugin, Stage::Selected).expect("added");
+    let installed = files[0].text();
+    assert!(
+        installed.contains("version = 4") && !installed.contains("grpc.v1.cri") && !installed.contains("remap-ids")
+    );
+    let mut file = Document::parse(&installed).expect("valid");
+    assert_eq!(Dump(file.clone()).missing(plugin.address, Stage::Selected), [""; 0]);
+    settings::remove(&mut file, &original, Stage::Absent).expect("removed");
+    assert_eq!(file.text(), text);
+}
+
+#[test]
+fn killed_run_can_be_undone() {
+    for mut node in all() {
+        node.write("config.toml", DEBIAN);
+        let changes = node.containerd.additions(&node.snapshotter, Stage::Selected).expect("planned");
+        node.journal.apply(Reader::Containerd, &changes).expect("written");
+        let next = Journal::open(node.directory.path()).expect("read");
+        assert!(next.is_pending(Reader::Containerd));
+        next.roll_back(Reader::Containerd).expect("undone");
+        assert_eq!(node.read("config.toml"), DEBIAN);
+    }
+}
+
+#[test]
+fn generated_files_name_their_template() {
+    for Fixture { containerd, .. } in all() {
+        let config = "/var/lib/rancher/rke2/agent/etc/containerd/config.toml".into();
+        let step = Containerd { config, version: (2, 0), ..containerd.clone() }.manual_step().expect("a step");
+        assert!(step.contains("/var/lib/rancher/rke2/agent/etc/containerd/config-v3.toml.tmpl"), "{step}");
+        assert!(Containerd { version: (1, 5), ..containerd }.check_version().is_err());
+    }
+}
+
+#[test]
+fn patterns_match_as_in_go() {
+    let table = [
+        ("*.toml", "a.toml", true),
+        ("*.toml", "a.toml.bak", false),
+        ("[0-9]?-*", "10-x", true),
+        ("[^0-9]*", "1", false),
+    ];
+    for (pattern, name, expected) in table {
+        assert_eq!(matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+    }
+}

@@ -1,0 +1,104 @@
+//! `doctor`: checks each part of the node, and prints each problem with its fix. It changes nothing.
+
+mod host;
+mod image;
+mod runtime;
+mod services;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use nydus_registry::text;
+
+use crate::Node;
+use crate::kubelet::Kubelet;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Also say whether this image loads lazily here
+    image: Option<String>,
+    /// The mirror's configuration [default: nydus-p2p.toml beside the snapshotter's]
+    #[arg(long, value_name = "FILE")]
+    mirror_config: Option<PathBuf>,
+}
+
+/// What the check of one part has found.
+#[derive(Debug, Default)]
+struct Findings {
+    /// Each with its fix.
+    problems: Vec<(String, String)>,
+    notes: Vec<String>,
+}
+
+impl Findings {
+    fn problem(&mut self, what: impl Display, fix: impl Display) {
+        self.problems.push((what.to_string(), fix.to_string()));
+    }
+
+    fn note(&mut self, text: impl Display) {
+        self.notes.push(text.to_string());
+    }
+
+    /// Records an error as a problem.
+    fn check<T>(&mut self, result: Result<T>, fix: impl Display) -> Option<T> {
+        result.map_err(|error| self.problem(text::report(&*error), fix)).ok()
+    }
+
+    /// Prints and forgets the findings, and returns the number of problems.
+    fn print(&mut self, part: &str) -> usize {
+        let Self { problems, notes } = std::mem::take(self);
+        if problems.is_empty() {
+            say!("{}", format!("ok       {part:<12} {}", notes.join("; ")).trim_end());
+        }
+        for (what, fix) in &problems {
+            say!("PROBLEM  {part:<12} {what}\n{:<21} fix: {fix}", "");
+        }
+        problems.len()
+    }
+}
+
+pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "run this as root");
+    let (found, mut count) = (&mut Findings::default(), 0);
+    host::kernel(found, "/".as_ref());
+    count += found.print("kernel");
+
+    let settings = found.check(node.settings(), format!("correct {}, or install Shoal again", node.config.display()));
+    let Some(settings) = settings else {
+        found.print("snapshotter");
+        anyhow::bail!("the other checks need the snapshotter's configuration");
+    };
+    let config = &settings.config;
+    services::snapshotter(found, config).await;
+    count += found.print("snapshotter");
+    runtime::containerd(found, node, config).await;
+    count += found.print("containerd");
+    let kubelet = found.check(Kubelet::find(), "stop the kubelet that is not this node's").flatten();
+    runtime::kubelet(found, kubelet.as_ref(), node, config).await;
+    count += found.print("kubelet");
+    let template = services::nydusd(found, config).await;
+    count += found.print("nydusd");
+
+    let path = options.mirror_config.clone().unwrap_or(node.config.with_file_name("nydus-p2p.toml"));
+    let mirror = found.check(services::MirrorConfig::load(&path), format!("correct {}", path.display())).flatten();
+    let has_mirror = services::mirror(found, template.as_ref(), config).await;
+    count += found.print("mirror");
+    services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
+    count += found.print("cluster");
+    host::credentials(found, &settings, template.as_ref());
+    count += found.print("credentials");
+    let directories = [Some(config.root.clone()), config.cache.clone(), mirror.map(|mirror| mirror.data_dir)];
+    host::disk(found, directories.iter().flatten(), kubelet.is_some());
+    count += found.print("disk");
+
+    if let Some((name, template)) = options.image.as_ref().zip(template) {
+        image::check(found, name, template, node, config).await;
+        if count > 0 {
+            found.note("provided that the problems above are fixed");
+        }
+        count += found.print("image");
+    }
+    ensure!(count == 0, "found {count} problem{}", if count == 1 { "" } else { "s" });
+    Ok(())
+}

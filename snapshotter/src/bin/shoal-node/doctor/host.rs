@@ -1,0 +1,99 @@
+//! Checks the kernel, the credentials and the disks.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use nydus_registry::space::{Disk, Size};
+use nydus_registry::{input, text};
+use nydus_snapshotter::auth::providers::Providers;
+use nydus_snapshotter::config::Settings;
+use nydus_snapshotter::daemons::template;
+use nydusd::config::Template;
+
+use super::Findings;
+
+/// kubelet evicts pods when less of the image file system is free, in percent.
+const EVICTION: u64 = 15;
+
+pub(super) fn kernel(found: &mut Findings, root: &Path) {
+    // Opening the device loads its module.
+    let fuse = fs::File::options().read(true).write(true).open(root.join("dev/fuse"));
+    found.check(fuse.context("cannot open /dev/fuse"), "run `modprobe fuse`, and add fuse to /etc/modules-load.d");
+    let known = fs::read_to_string(root.join("proc/filesystems")).unwrap_or_default();
+    if !known.split_whitespace().any(|name| name == "overlay") {
+        found.problem("overlayfs is not loaded", "run `modprobe overlay`, and add overlay to /etc/modules-load.d");
+    }
+}
+
+pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: Option<&Template>) {
+    let path = settings.config.template.display();
+    if template.is_some_and(template::has_unscoped_credential) {
+        let what = format!("the credential in {path} is sent to every registry");
+        found.problem(what, "add the `host` that it is for beside it, or use `docker login` instead");
+    }
+    let is_public = fs::metadata(&settings.config.template).is_ok_and(|file| file.mode() & 0o004 != 0);
+    if is_public && template.and_then(template::credential).is_some() {
+        found.problem(format!("every user can read the credential in {path}"), format!("chmod 600 {path}"));
+    }
+    if let Some([config, programs]) = &settings.providers {
+        let fix =
+            "give remote.auth.credential_provider_config and credential_provider_bin_dir the values of kubelet's flags";
+        found.check(Providers::load(config, programs).map_err(Into::into), fix);
+        found.note("credential providers");
+    }
+    // The snapshotter's unit sets this home.
+    let docker = std::env::var_os("DOCKER_CONFIG").map_or("/root/.docker".into(), PathBuf::from).join("config.json");
+    if docker.exists() {
+        let parse = || anyhow::Ok(text::from_json::<serde_json::Value>(input::read(&docker, input::MAX_LIST)?)?);
+        let parsed = parse().with_context(|| format!("cannot read {}", docker.display()));
+        found.check(parsed, "correct that file, or delete it and run `docker login`");
+        found.note(docker.display());
+    }
+    if settings.config.image_service.is_some() {
+        found.note("pull secrets");
+    }
+    if found.notes.is_empty() {
+        found.note("none: lazy images must be public");
+    }
+}
+
+pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &'a PathBuf>, has_kubelet: bool) {
+    let mut devices = HashSet::new();
+    for directory in directories.filter(|path| fs::metadata(path).is_ok_and(|found| devices.insert(found.dev()))) {
+        let path = directory.display();
+        let disk = Disk::of(directory).with_context(|| format!("cannot measure {path}"));
+        let Some(disk) = found.check(disk, "repair its file system") else { continue };
+        let state = format!("{path} has {} of {} free", Size(disk.available), Size(disk.size));
+        let fix = "run `nydusctl cache prune`, remove unused images, or enlarge the disk";
+        if disk.is_full() {
+            found.problem(format!("{state}: pulls and starts fail"), fix);
+        } else if has_kubelet && disk.available < disk.size / 100 * EVICTION {
+            found.problem(format!("{state}: below {EVICTION} % kubelet evicts pods"), fix);
+        }
+        found.note(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_kernel_modules_are_named() {
+        let root = tempfile::tempdir().expect("a directory");
+        let fixes = || {
+            let mut found = Findings::default();
+            kernel(&mut found, root.path());
+            found.problems.into_iter().map(|(_, fix)| fix).collect::<String>()
+        };
+        assert!(fixes().contains("modprobe fuse") && fixes().contains("modprobe overlay"));
+        for (directory, name) in [("dev", "fuse"), ("proc", "filesystems")] {
+            fs::create_dir(root.path().join(directory)).expect("made");
+            fs::write(root.path().join(directory).join(name), "nodev\toverlay\n").expect("written");
+        }
+        assert_eq!(fixes(), "");
+    }
+}

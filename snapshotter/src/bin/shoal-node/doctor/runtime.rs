@@ -1,0 +1,102 @@
+//! Checks containerd and kubelet.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use nydus_snapshotter::config::Config;
+use nydus_snapshotter::layout::Layout;
+
+use super::Findings;
+use crate::client::Client;
+use crate::containerd::Containerd;
+use crate::journal::{self, Journal, Reader};
+use crate::kubelet::{self, Kubelet};
+use crate::settings::{NYDUS, OVERLAYFS, Stage};
+use crate::{Node, adopt, images, retire};
+
+const INSTALL: &str = "run `shoal-node install`";
+
+pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Config) -> Option<()> {
+    let containerd = found.check(Containerd::find(node).await, "run `systemctl start containerd`")?;
+    found.note(format!("{}.{}, {}", containerd.version.0, containerd.version.1, containerd.config.display()));
+    found.check(containerd.check_version(), "install a newer containerd")?;
+    if retire::is_under_way() {
+        let fix = "to keep Shoal, run `shoal-node install`; `journalctl -u shoal-retire` says what it waits for";
+        found.problem("Shoal is being removed from this node", fix);
+        return None;
+    }
+    let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
+    if [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader)) {
+        found.problem("a run of shoal-node has not finished", "wait for it, or repeat it");
+    }
+    let dump = found.check(containerd.dump(), "correct that file, or containerd will not start again")?;
+    let missing = dump.missing(&config.address, Stage::Selected);
+    if !missing.is_empty() {
+        found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
+    }
+    let running = containerd.running_stage(&config.root).await.context("it does not answer");
+    let running = found.check(running, "run `systemctl restart containerd`, and read `journalctl -u containerd`")?;
+    let wanted = if containerd.has_cri().await.is_ok_and(|has| has) { Stage::Selected } else { Stage::Registered };
+    if missing.is_empty() && running < wanted {
+        found.problem("it has not loaded its configuration for Shoal", INSTALL);
+    }
+    if let Ok(Some(error)) = containerd.cri_error().await {
+        found.problem(format!("CRI has not started: {error}"), "correct that, and restart containerd");
+    }
+    // containerd would wait for a snapshotter that is down, which has its own finding.
+    if running != Stage::Absent && Client::at(&config.address).impatient().ping_snapshotter().await.is_ok() {
+        let checked = layers(found, &containerd.client().impatient(), config, running).await;
+        found.check(checked, "run `systemctl restart containerd`");
+    }
+    Some(())
+}
+
+async fn layers(found: &mut Findings, client: &Client, config: &Config, running: Stage) -> Result<()> {
+    let mut lost = 0;
+    for client in client.namespaces().await? {
+        lost += adopt::lost(&client).await?.len();
+    }
+    if lost > 0 {
+        let what = format!("it remembers {lost} images whose snapshots are gone, as after a forced purge");
+        found.problem(what, "run `shoal-node adopt`");
+    }
+    let stranded = if running == Stage::Selected { images::stranded(client, NYDUS).await? } else { Vec::new() };
+    let (adoptable, others): (Vec<_>, Vec<_>) =
+        stranded.into_iter().partition(|image| image.holders.contains(OVERLAYFS));
+    for (images, fix) in [(adoptable, "run `shoal-node adopt`"), (others, "remove them with `crictl rmi`")] {
+        if !images.is_empty() {
+            let names = images::summary(&images);
+            found.problem(format!("pods cannot start from {names}: only another snapshotter has their layers"), fix);
+        }
+    }
+    let snapshots = Layout::new(&config.root).snapshots();
+    let entries = fs::read_dir(&snapshots).with_context(|| format!("reading {}", snapshots.display()))?;
+    let mut targets = entries.flatten().filter_map(|entry| fs::read_link(entry.path().join("fs")).ok());
+    if let Some(target) = targets.find(|target| !target.exists()) {
+        let fix = "if containerd's root has moved, link its old path to the new one; otherwise remove the images and pull them again";
+        found.problem(format!("the adopted layer {} is gone", target.display()), fix);
+    }
+    Ok(())
+}
+
+pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, node: &Node, config: &Config) {
+    let Some(kubelet) = kubelet else { return found.note("none on this node") };
+    let Some(uses) = found.check(kubelet.uses(&config.address), "correct that file") else { return };
+    let install = "run `shoal-node install --kubelet`";
+    match (uses, &config.image_service) {
+        (true, None) => found.problem("its image endpoint is the snapshotter, whose image service is off", install),
+        (true, Some(_)) => {
+            let answer = Client::at(&config.address).impatient().image_directory().await;
+            found.check(answer.context("its image endpoint does not work"), install);
+        }
+        (false, Some(_)) => found.problem(
+            format!("its image endpoint is not {}, so nydusd gets no pull secrets", kubelet::endpoint(&config.address)),
+            format!("{install}, or turn enable_cri_keychain off in {}", node.config.display()),
+        ),
+        (false, None) => found.note("pull secrets do not reach nydusd: `shoal-node install --kubelet` changes that"),
+    }
+    if kubelet.service.pid.is_none() {
+        found.note("not running");
+    }
+}

@@ -1,0 +1,147 @@
+//! Checks Shoal's own services. The mirror is judged by its ports, because it may run in a pod.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use nydus_registry::config::Mirror;
+use nydus_registry::overview::Diagnosis;
+use nydus_registry::text;
+use nydus_snapshotter::config::{Config, find_program};
+use nydusd::config::Template;
+use serde::Deserialize;
+
+use super::Findings;
+use crate::client::Client;
+use crate::install::SNAPSHOTTER_UNIT;
+use crate::{http, journal, service};
+
+const RESTART_MIRROR: &str =
+    "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
+
+pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
+    let answer = Client::at(&config.address).impatient().ping_snapshotter().await.context("it does not answer");
+    found.check(answer, "run `systemctl restart nydus-snapshotter`, and read `journalctl -u nydus-snapshotter`");
+    if found.check(service::is_disabled(SNAPSHOTTER_UNIT), "read `systemctl status`") == Some(true) {
+        found.problem("it will not start at the next boot", "run `systemctl enable nydus-snapshotter`");
+    }
+    if config.end_on_close {
+        found.problem("its restart takes the files of running containers away", "set cleanup_on_close = false");
+    }
+}
+
+/// Looks where the snapshotter does, which is installed beside this program.
+pub(super) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> {
+    let own = std::env::current_exe().ok();
+    find_program(configured.unwrap_or(Path::new(name)), own.as_deref(), std::env::var_os("PATH").as_deref())
+}
+
+/// Returns the template, if it is valid.
+pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
+    #[derive(Deserialize)]
+    struct Daemon {
+        id: String,
+        api_socket: PathBuf,
+        reference: usize,
+    }
+
+    let runs = program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
+    let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
+    found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
+    // A snapshotter that is down has its own finding.
+    if let Some((socket, _)) = &config.system
+        && let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await
+    {
+        let daemons: Vec<Daemon> = found.check(text::from_json(list).map_err(Into::into), "restart the snapshotter")?;
+        for daemon in daemons.iter().filter(|daemon| daemon.reference > 0) {
+            let answer = http::get_unix(&daemon.api_socket, "/api/v1/daemon").await;
+            let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
+            let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
+            found.check(answer.with_context(|| format!("the daemon {} does not answer", daemon.id)), fix);
+        }
+        found.note(format!("{} images mounted", daemons.iter().map(|daemon| daemon.reference).sum::<usize>()));
+    }
+    let load = || {
+        let template = Template::load(&config.template)?;
+        let mut filled = template.clone();
+        filled.set_work_dir(&config.root);
+        filled.config()?;
+        anyhow::Ok(template)
+    };
+    let path = config.template.display();
+    found.check(load().context("its template is invalid"), format!("correct {path}, and restart the snapshotter"))
+}
+
+/// Returns the mirrors of a valid template.
+pub(super) fn mirrors(template: &Template) -> Vec<Mirror> {
+    template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default()
+}
+
+/// Returns whether a mirror is in use and healthy.
+pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, config: &Config) -> bool {
+    let all = template.map(mirrors).unwrap_or_default();
+    if all.is_empty() {
+        found.note("none: nydusd reads from the registries");
+    }
+    for url in all.iter().flat_map(Mirror::ping).filter(|url| url.scheme() == "http") {
+        let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80));
+        // As for nydusd, a status below 500 is healthy.
+        match http::get_tcp(&address, url.path()).await {
+            Err(error) if http::status(&error).is_none_or(|status| status >= 500) => found.problem(
+                format!("nydusd bypasses it: {}", text::report(&*error)),
+                format!("{RESTART_MIRROR}; or remove it from `mirrors` in {}", config.template.display()),
+            ),
+            _ => found.note(url),
+        }
+    }
+    !all.is_empty() && found.problems.is_empty()
+}
+
+/// The keys of the mirror's configuration that the checks need.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
+pub(super) struct MirrorConfig {
+    metrics_listen: SocketAddr,
+    pub(super) data_dir: PathBuf,
+    swarm: Option<toml::Table>,
+}
+
+impl Default for MirrorConfig {
+    fn default() -> Self {
+        Self { metrics_listen: (Ipv4Addr::LOCALHOST, 4002).into(), data_dir: "/var/lib/nydus-p2p".into(), swarm: None }
+    }
+}
+
+impl MirrorConfig {
+    pub(super) fn load(path: &Path) -> Result<Option<Self>> {
+        let parsed = journal::read(path)?.map(|file| text::from_toml(&file)).transpose();
+        parsed.with_context(|| format!("{} is invalid", path.display()))
+    }
+}
+
+pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>) {
+    let Some(mirror) = mirror else { return found.note("not checked without a mirror") };
+    let status = match http::get_tcp(&mirror.metrics_listen.to_string(), "/swarm/status").await {
+        Err(error) if mirror.swarm.is_none() && http::status(&error).is_some() => return found.note("none"),
+        other => other.and_then(|body| Ok(text::from_json::<Diagnosis>(body)?)),
+    };
+    let Some(Diagnosis { status, problems }) =
+        found.check(status.context("the mirror is in no cluster"), RESTART_MIRROR)
+    else {
+        return;
+    };
+    for problem in &problems {
+        let (what, fix) = problem
+            .rsplit_once("; ")
+            .unwrap_or((problem, "check swarm.seeds, the cluster key, and that the ports of swarm.listen are open"));
+        found.problem(what, fix);
+    }
+    if problems.is_empty() && status.standing != "ready" {
+        found.problem(
+            format!("this node is {}", status.standing),
+            "wait a moment; if it stays so, read `nydusctl swarm status`",
+        );
+    }
+    found.note(format!("{} members", status.members));
+}

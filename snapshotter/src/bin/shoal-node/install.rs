@@ -1,0 +1,197 @@
+//! `install`: registers the snapshotter, adopts the node's layers, and only then makes it the snapshotter of pods.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use nydus_snapshotter::config::Config;
+
+use crate::client::{self, Client};
+use crate::containerd::{self, Containerd, Transaction};
+use crate::document::Document;
+use crate::journal::{self, Change, Journal, Lock, Reader};
+use crate::kubelet::{self, Kubelet};
+use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
+use crate::{Node, adopt, images, retire, service};
+
+pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
+/// How long services that are starting, as after a boot, may take to answer.
+const STARTUP: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Print the changes as a diff, and make none
+    #[arg(long)]
+    dry_run: bool,
+    /// Also make the snapshotter kubelet's image endpoint, so that lazy images work with pull secrets
+    #[arg(long)]
+    kubelet: bool,
+    /// Undo --kubelet. Without either flag kubelet stays as it is
+    #[arg(long, conflicts_with = "kubelet")]
+    no_kubelet: bool,
+    /// Neither edit nor restart containerd, but print the changes that it needs
+    #[arg(long)]
+    no_containerd: bool,
+}
+
+pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
+    let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
+    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let (snapshotter, containerd) = (node.snapshotter()?, Containerd::find(node).await?);
+
+    // Everything is planned first, so that a file that cannot be edited stops the run before it changes another.
+    let changes = containerd.additions(&snapshotter, Stage::Selected)?;
+    let kubelet = if options.kubelet || options.no_kubelet { Kubelet::find()? } else { None };
+    let (keychain, endpoint) = if options.kubelet {
+        let endpoint = kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address)).transpose()?;
+        // k3s and others have kubelet built in.
+        if endpoint.is_none() {
+            say!(
+                "found no kubelet: start it with --image-service-endpoint={}",
+                kubelet::endpoint(&snapshotter.address)
+            );
+        }
+        (keychain(&node.config, &snapshotter, Some(&containerd.socket))?, endpoint.unwrap_or_default())
+    } else if options.no_kubelet {
+        let endpoint = kubelet::removals(kubelet.as_ref(), &journal, &snapshotter.address)?;
+        // A kubelet that is built into another program may still depend on the image service.
+        (if kubelet.is_some() { keychain(&node.config, &snapshotter, None)? } else { None }, endpoint)
+    } else {
+        (None, Vec::new())
+    };
+    let manual = containerd.manual_step();
+    let manual = manual.or(options.no_containerd.then(|| "make these changes, and restart containerd".to_owned()));
+    if options.dry_run {
+        let diffs: String = changes.iter().chain(&keychain).chain(&endpoint).map(Change::diff).collect();
+        say!("{}", if diffs.is_empty() { "no file would change" } else { diffs.trim_end() });
+        if let Some(step) = manual.filter(|_| !changes.is_empty()) {
+            say!("{step}");
+        }
+        return Ok(());
+    }
+
+    retire::cancel()?;
+    start_snapshotter(&snapshotter).await?;
+    let mut is_complete = true;
+    match manual {
+        None => {
+            containerd.transaction(&mut journal, async |edits| switch(edits, &containerd, &snapshotter).await).await?;
+        }
+        Some(step) => {
+            if containerd.client().has_snapshotter(NYDUS).await? {
+                adopt::all(&containerd.client()).await?;
+            }
+            if !changes.is_empty() {
+                say!("{}{step}", changes.iter().map(Change::diff).collect::<String>());
+                say!("then run this command again, so that the images on the node keep working");
+                ensure!(options.no_containerd, "containerd is not configured yet");
+                is_complete = false;
+            }
+        }
+    }
+
+    if options.kubelet {
+        enable_keychain(&mut journal, keychain.as_slice(), &snapshotter).await?;
+    }
+    if options.kubelet || options.no_kubelet {
+        kubelet::apply(kubelet.as_ref(), &mut journal, &endpoint).await?;
+    }
+    if options.no_kubelet {
+        reconfigure(&mut journal, keychain.as_slice(), false, &snapshotter).await?;
+    }
+    if is_complete {
+        say!("containerd is configured for Shoal; `shoal-node doctor` checks the node");
+    }
+    Ok(())
+}
+
+/// Also for the next boot, since no pod starts without it.
+async fn start_snapshotter(snapshotter: &Config) -> Result<()> {
+    if service::is_disabled(SNAPSHOTTER_UNIT)? {
+        service::systemctl(&["enable", SNAPSHOTTER_UNIT])?;
+    }
+    let client = Client::at(&snapshotter.address).impatient();
+    if client.ping_snapshotter().await.is_ok() {
+        return Ok(());
+    }
+    ensure!(service::has_systemd(), "the snapshotter does not answer on {}: start it", snapshotter.address.display());
+    service::restart(SNAPSHOTTER_UNIT, async || client.ping_snapshotter().await).await
+}
+
+async fn switch(edits: &mut Transaction<'_>, containerd: &Containerd, snapshotter: &Config) -> Result<()> {
+    let (client, dump) = (containerd.client(), containerd.dump()?);
+    let running = async || match containerd.service.pid {
+        Some(_) => service::retry(STARTUP, |_| true, async || containerd.running_stage(&snapshotter.root).await).await,
+        None => bail!("containerd is not running"),
+    };
+    let reaches = |stage| {
+        move |dump: &Dump| match &dump.missing(&snapshotter.address, stage)[..] {
+            [] => Ok(()),
+            missing => bail!("containerd does not take {} from its files: set that by hand", missing.join(", ")),
+        }
+    };
+
+    // One that does not answer is restarted, too.
+    let stale = !matches!(running().await, Ok(Stage::Registered | Stage::Selected));
+    edits.apply(&containerd.additions(snapshotter, Stage::Registered)?, stale, reaches(Stage::Registered)).await?;
+    adopt::all(&client).await?;
+    if let Some(other) = dump.cri_snapshotter().filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name)) {
+        let mut stranded = images::stranded(&client, NYDUS).await?;
+        stranded.retain(|image| image.holders.contains(other));
+        ensure!(
+            stranded.is_empty(),
+            "the layers of {} exist only in the snapshotter {other}, and only those of overlayfs can be adopted: drain the \
+             node and run `crictl rmi --all` first",
+            images::summary(&stranded)
+        );
+    }
+
+    let is_selected = async || {
+        anyhow::Ok(
+            !containerd.has_cri().await? || containerd.running_stage(&snapshotter.root).await? == Stage::Selected,
+        )
+    };
+    let changes = containerd.additions(snapshotter, Stage::Selected)?;
+    edits.apply(&changes, !is_selected().await?, reaches(Stage::Selected)).await?;
+    ensure!(
+        is_selected().await?,
+        "CRI does not use the snapshotter after the restart: does containerd read {}?",
+        containerd.config.display()
+    );
+    // For the images that were pulled before the restart.
+    adopt::all(&client).await.map(drop)
+}
+
+/// Returns the change that makes the snapshotter serve kubelet's image service from `containerd`, or stop that.
+fn keychain(path: &Path, snapshotter: &Config, containerd: Option<&Path>) -> Result<Option<Change>> {
+    let before = journal::read(path)?;
+    let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
+    if containerd.is_some() != snapshotter.image_service.is_some() {
+        file.set(&["remote", "auth", "enable_cri_keychain"], containerd.is_some().into())?;
+    }
+    let current = snapshotter.image_service.as_deref().unwrap_or(Path::new(containerd::SOCKET));
+    if let Some(socket) = containerd.filter(|socket| current.canonicalize().ok() != socket.canonicalize().ok()) {
+        file.set(&["remote", "auth", "image_service_address"], (&*socket.to_string_lossy()).into())?;
+    }
+    Ok(Change::new(path, before, Some(file.text())))
+}
+
+/// Changes the snapshotter's configuration, and restarts it if that changed or it is `stale`. Containers keep running.
+async fn reconfigure(journal: &mut Journal, changes: &[Change], stale: bool, snapshotter: &Config) -> Result<()> {
+    journal.apply(Reader::Snapshotter, changes)?;
+    if stale || journal.is_pending(Reader::Snapshotter) {
+        let client = Client::at(&snapshotter.address).impatient();
+        service::restart(SNAPSHOTTER_UNIT, async || client.ping_snapshotter().await).await?;
+    }
+    journal.settle(Reader::Snapshotter)
+}
+
+/// Returns once the image service answers, because kubelet exits without it.
+async fn enable_keychain(journal: &mut Journal, changes: &[Change], snapshotter: &Config) -> Result<()> {
+    let proxy = Client::at(&snapshotter.address).impatient();
+    let is_off =
+        proxy.image_directory().await.is_err_and(|error| client::code(&error) == Some(tonic::Code::Unimplemented));
+    reconfigure(journal, changes, is_off, snapshotter).await?;
+    let answers = service::retry(STARTUP, |_| true, async || proxy.image_directory().await).await;
+    answers.map(drop).context("kubelet was not changed, because the snapshotter's image service does not reach CRI")
+}

@@ -1,0 +1,213 @@
+//! Changes configuration files so that a failure, a kill or a retirement can undo it.
+//!
+//! The journal is on disk before a file changes. A change stays pending until its service has restarted with it, so the run after a kill
+//! knows that a restart is due and what to return to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use nydus_registry::{input, private, text};
+use serde::{Deserialize, Serialize};
+
+pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
+/// A directory, so that the lock leaves no file behind.
+const LOCK: &str = "/run";
+
+/// Excludes other runs until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Lock(#[expect(dead_code, reason = "closing it unlocks")] File);
+
+impl Lock {
+    pub(crate) fn take() -> Result<Self> {
+        anyhow::ensure!(nix::unistd::geteuid().is_root(), "run this as root");
+        let file = File::open(LOCK).with_context(|| format!("opening {LOCK}"))?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                say!("waiting for another shoal-node");
+                file.lock()
+            }
+            other => other.map_err(io::Error::from),
+        }
+        .with_context(|| format!("locking {LOCK}"))?;
+        Ok(Self(file))
+    }
+}
+
+/// The service that reads a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Reader {
+    Containerd,
+    Kubelet,
+    Snapshotter,
+}
+
+/// A file's text before and after; `None` if it does not exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Change {
+    pub(crate) path: PathBuf,
+    pub(crate) before: Option<String>,
+    pub(crate) after: Option<String>,
+}
+
+impl Change {
+    /// Returns `None` if the texts are equal.
+    pub(crate) fn new(path: &Path, before: Option<String>, after: Option<String>) -> Option<Self> {
+        (before != after).then(|| Self { path: path.to_owned(), before, after })
+    }
+
+    pub(crate) fn diff(&self) -> String {
+        let name =
+            |text: &Option<String>| if text.is_some() { self.path.to_string_lossy() } else { "/dev/null".into() };
+        let [before, after] = [&self.before, &self.after].map(|text| text.as_deref().unwrap_or_default());
+        let diff = similar::TextDiff::from_lines(before, after);
+        diff.unified_diff().header(&name(&self.before), &name(&self.after)).to_string()
+    }
+}
+
+/// What is known of a file that was edited.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct History {
+    pub(crate) original: Option<String>,
+    /// The texts that came from `original` by our edits alone.
+    derived: BTreeSet<String>,
+}
+
+impl History {
+    /// Whether `original` can return as it is: nobody else has edited the file, and it had nothing of ours.
+    pub(crate) fn is_restorable(&self, current: Option<&str>) -> bool {
+        current.is_some_and(|text| self.derived.contains(text)) && !is_configured(self.original.as_deref())
+    }
+}
+
+fn is_configured(text: Option<&str>) -> bool {
+    text.unwrap_or_default().lines().any(|line| line.split('#').next().is_some_and(|code| code.contains("nydus")))
+}
+
+/// What the second phase of a retirement does.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Retirement {
+    pub(crate) no_containerd: bool,
+    pub(crate) remove: Vec<PathBuf>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Journal {
+    #[serde(skip)]
+    path: PathBuf,
+    files: BTreeMap<Reader, BTreeMap<PathBuf, History>>,
+    pending: BTreeMap<Reader, Vec<Change>>,
+    pub(crate) retirement: Retirement,
+}
+
+impl Journal {
+    pub(crate) fn open(directory: &Path) -> Result<Self> {
+        let path = directory.join("journal.json");
+        let context = || format!("reading {}; if it is damaged, delete it", path.display());
+        let journal = match input::read(&path, input::MAX_STATE) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
+            other => text::from_json(other.with_context(context)?).with_context(context)?,
+        };
+        Ok(Self { path, ..journal })
+    }
+
+    pub(crate) fn save(&self) -> Result<()> {
+        let directory = self.path.parent().context("the journal is in a directory")?;
+        private::create_dir(directory).with_context(|| format!("creating {}", directory.display()))?;
+        replace(&self.path, Some(&serde_json::to_string_pretty(self)?), 0o600)
+    }
+
+    pub(crate) fn history(&self, reader: Reader, path: &Path) -> Option<&History> {
+        self.files.get(&reader)?.get(path)
+    }
+
+    /// Returns `paths`, and after them the other files that were edited for `reader`.
+    pub(crate) fn with_edited(&self, reader: Reader, mut paths: Vec<PathBuf>) -> Vec<PathBuf> {
+        let edited = self.files.get(&reader).into_iter().flat_map(BTreeMap::keys);
+        paths.extend(edited.filter(|path| !paths.contains(path)).cloned().collect::<Vec<_>>());
+        paths
+    }
+
+    /// Whether files have changed since the service last started well.
+    pub(crate) fn is_pending(&self, reader: Reader) -> bool {
+        self.pending.contains_key(&reader)
+    }
+
+    pub(crate) fn apply(&mut self, reader: Reader, changes: &[Change]) -> Result<()> {
+        for change in changes {
+            let fresh = History { original: change.before.clone(), derived: BTreeSet::new() };
+            let history = self.files.entry(reader).or_default().entry(change.path.clone()).or_insert(fresh.clone());
+            let is_derived = change.before.as_ref().is_some_and(|text| history.derived.contains(text));
+            if !is_derived && !is_configured(change.before.as_deref()) {
+                *history = fresh;
+            }
+            if is_derived || history.original == change.before {
+                history.derived.extend(change.after.clone().filter(|text| Some(text) != history.original.as_ref()));
+            }
+            self.pending.entry(reader).or_default().push(change.clone());
+            self.save()?;
+            replace(&change.path, change.after.as_deref(), 0o644)?;
+            say!("changed {}", change.path.display());
+        }
+        Ok(())
+    }
+
+    /// Undoes the pending changes, but not in a file that somebody has edited since. They stay pending.
+    pub(crate) fn roll_back(&self, reader: Reader) -> Result<()> {
+        for change in self.pending.get(&reader).into_iter().flatten().rev() {
+            if read(&change.path)? == change.after {
+                replace(&change.path, change.before.as_deref(), 0o644)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the service runs with its files as they are.
+    pub(crate) fn settle(&mut self, reader: Reader) -> Result<()> {
+        if self.pending.remove(&reader).is_some() { self.save() } else { Ok(()) }
+    }
+}
+
+/// Reads a file as it is, with its byte order mark; `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<String>> {
+    match input::read(path, input::MAX_CONFIG) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => {
+            let bytes = other.with_context(|| format!("reading {}", path.display()))?;
+            String::from_utf8(bytes)
+                .map(Some)
+                .with_context(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))
+        }
+    }
+}
+
+/// Replaces or deletes a file, durably and in one step. Keeps its owner, its mode and a link to it; a new one gets `mode`.
+pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> {
+    let write = || {
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let directory = path.parent().unwrap_or(Path::new("/"));
+        let Some(text) = text else { return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all()) };
+        fs::create_dir_all(directory)?;
+        // The ending keeps it out of containerd's and kubelet's drop-ins.
+        let temporary = path.with_extension("shoal-new");
+        let mut file = private::options().write(true).create(true).truncate(true).open(&temporary)?;
+        let mut fill = || {
+            let old = fs::metadata(&path).ok();
+            std::os::unix::fs::fchown(&file, old.as_ref().map(|old| old.uid()), old.as_ref().map(|old| old.gid()))?;
+            file.set_permissions(fs::Permissions::from_mode(old.map_or(mode, |old| old.mode())))?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)
+        };
+        let Err(error) = fill() else { return File::open(directory)?.sync_all() };
+        fs::remove_file(&temporary)?;
+        // The file is a mountpoint, as in nodes that are containers.
+        if error.kind() == io::ErrorKind::ResourceBusy { fs::write(&path, text) } else { Err(error) }
+    };
+    write().with_context(|| format!("writing {}", path.display()))
+}

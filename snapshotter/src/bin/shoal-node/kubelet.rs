@@ -1,0 +1,231 @@
+//! The node's kubelet, and its image endpoint, through which the snapshotter sees pull secrets.
+
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use nydus_registry::text;
+use serde_json::Value;
+
+use crate::document::line_end;
+use crate::http;
+use crate::journal::{self, Change, Journal, Reader};
+use crate::service::{self, Service};
+
+const KEY: &str = "imageServiceEndpoint";
+const FLAG: &str = "image-service-endpoint";
+/// kubeadm's unit passes this path in a variable, which only a running kubelet shows.
+const KUBEADM_CONFIG: &str = "/var/lib/kubelet/config.yaml";
+/// How long a kubelet without a health port must run to count as started.
+const SETTLED: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Kubelet {
+    pub(crate) service: Service,
+    /// Its configuration and drop-ins. A later one wins.
+    files: Vec<PathBuf>,
+}
+
+impl Kubelet {
+    pub(crate) fn find() -> Result<Option<Self>> {
+        Ok(Service::find("kubelet")?.map(Self::of))
+    }
+
+    pub(crate) fn of(service: Service) -> Self {
+        let default = Some(PathBuf::from(KUBEADM_CONFIG)).filter(|path| service.pid.is_none() && path.exists());
+        let entries = service.path_flag(&["config-dir"]).into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+        files.retain(|path| path.extension().is_some_and(|ending| ending == "conf"));
+        files.sort();
+        files.splice(..0, service.path_flag(&["config"]).or(default));
+        Self { service, files }
+    }
+
+    /// Returns a key's value and the file that has the last word on it.
+    fn setting(&self, key: &str) -> Result<Option<(&Path, Value)>> {
+        for path in self.files.iter().rev() {
+            let file = parse(&journal::read(path)?.unwrap_or_default()).with_context(|| path.display().to_string())?;
+            if let Some(value) = file.get(key) {
+                return Ok(Some((path, value.clone())));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether its images go through `socket`.
+    pub(crate) fn uses(&self, socket: &Path) -> Result<bool> {
+        Ok(match self.service.flag(&[FLAG]) {
+            Some(endpoint) => names(endpoint, socket),
+            None => self.setting(KEY)?.is_some_and(|(_, value)| names(value.as_str().unwrap_or_default(), socket)),
+        })
+    }
+
+    pub(crate) fn additions(&self, socket: &Path) -> Result<Vec<Change>> {
+        if self.uses(socket)? {
+            return Ok(Vec::new());
+        }
+        let endpoint = endpoint(socket);
+        let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
+        // The key came with Kubernetes 1.27.
+        let has_key = || {
+            let printed = service::output(Command::new(&self.service.program).arg("--version"))?;
+            anyhow::Ok(service::version(&printed).is_none_or(|version| version >= (1, 27)))
+        };
+        let has_unit = self.service.own_unit("kubelet").is_some();
+        let path = match path {
+            Some(path) if has_unit && self.service.flag(&[FLAG]).is_none() && has_key()? => path,
+            _ => bail!("this kubelet's image endpoint cannot be set in a file: start it with --{FLAG}={endpoint}"),
+        };
+        let before = journal::read(path)?.with_context(|| format!("kubelet's {} does not exist", path.display()))?;
+        let after = edit(&before, Some(&endpoint)).with_context(|| format!("editing {}", path.display()))?;
+        Ok(Vec::from_iter(Change::new(path, Some(before), Some(after))))
+    }
+
+    /// Restarts a running kubelet, and waits until it is healthy, which it is only with a working image endpoint.
+    async fn restart(&self, health: Option<&str>) -> Result<()> {
+        let Some(unit) = self.service.own_unit("kubelet").filter(|_| self.service.pid.is_some()) else { return Ok(()) };
+        let begin = Instant::now();
+        service::restart(unit, async || match health {
+            Some(address) => http::get_tcp(address, "/healthz").await.map(drop),
+            None => (begin.elapsed() > SETTLED).then_some(()).context("it has exited"),
+        })
+        .await
+    }
+
+    /// Returns the address of the health port, if it answers.
+    async fn health(&self) -> Result<Option<String>> {
+        let value = |flag: &str, key: &str, default: &str| {
+            let set = self.setting(key)?.map(|(_, value)| value.to_string().replace('"', ""));
+            anyhow::Ok(self.service.flag(&[flag]).map(str::to_owned).or(set).unwrap_or(default.to_owned()))
+        };
+        let host = value("healthz-bind-address", "healthzBindAddress", "127.0.0.1")?;
+        let address = format!("{host}:{}", value("healthz-port", "healthzPort", "10248")?);
+        Ok(http::get_tcp(&address, "/healthz").await.is_ok().then_some(address))
+    }
+}
+
+/// Returns the changes that stop kubelet from using `socket`.
+pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Path) -> Result<Vec<Change>> {
+    let flag = kubelet.and_then(|kubelet| kubelet.service.flag(&[FLAG]));
+    ensure!(
+        !flag.is_some_and(|endpoint| names(endpoint, socket)),
+        "kubelet would not start without the snapshotter: remove its flag --{FLAG}, and restart it"
+    );
+    let mut changes = Vec::new();
+    for path in journal.with_edited(Reader::Kubelet, kubelet.map(|kubelet| kubelet.files.clone()).unwrap_or_default()) {
+        let Some(before) = journal::read(&path)? else { continue };
+        let context = || format!("editing {}", path.display());
+        let value = |text: &str| anyhow::Ok(parse(text)?.get(KEY).and_then(Value::as_str).map(str::to_owned));
+        if !value(&before).with_context(context)?.is_some_and(|endpoint| names(&endpoint, socket)) {
+            continue;
+        }
+        let after = match journal.history(Reader::Kubelet, &path) {
+            Some(history) if history.is_restorable(Some(&before)) => history.original.clone(),
+            history => {
+                let old = value(history.and_then(|history| history.original.as_deref()).unwrap_or_default())?;
+                Some(edit(&before, old.as_deref().filter(|old| !names(old, socket))).with_context(context)?)
+            }
+        };
+        changes.extend(Change::new(&path, Some(before), after));
+    }
+    Ok(changes)
+}
+
+/// Writes the files and restarts kubelet. If it does not start, it gets its earlier files back.
+pub(crate) async fn apply(kubelet: Option<&Kubelet>, journal: &mut Journal, changes: &[Change]) -> Result<()> {
+    if changes.is_empty() && !journal.is_pending(Reader::Kubelet) {
+        return Ok(());
+    }
+    let health = if let Some(kubelet) = kubelet { kubelet.health().await? } else { None };
+    let restart = async || if let Some(kubelet) = kubelet { kubelet.restart(health.as_deref()).await } else { Ok(()) };
+    let mut outcome = journal.apply(Reader::Kubelet, changes);
+    if outcome.is_ok() {
+        outcome = restart().await;
+    }
+    if let Err(error) = &outcome {
+        journal.roll_back(Reader::Kubelet)?;
+        restart().await.with_context(|| format!("{error:#}; with its earlier configuration"))?;
+    }
+    journal.settle(Reader::Kubelet)?;
+    outcome.context("kubelet's configuration was restored")
+}
+
+pub(crate) fn endpoint(socket: &Path) -> String {
+    format!("unix://{}", socket.display())
+}
+
+fn names(endpoint: &str, socket: &Path) -> bool {
+    let path = Path::new(endpoint.trim_start_matches("unix://"));
+    // `/var/run` is a link to `/run`.
+    path == socket || path.strip_prefix("/var").is_ok_and(|rest| Path::new("/").join(rest) == socket)
+}
+
+fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {
+    let text = text::without_bom(text);
+    if let Ok(object) = serde_json::from_str(text) {
+        return Ok(object);
+    }
+    let first_line = |error: serde_saphyr::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
+    match serde_saphyr::from_str(text).map_err(first_line) {
+        Ok(Value::Object(object)) => Ok(object),
+        Ok(Value::Null) => Ok(serde_json::Map::new()),
+        Ok(_) => bail!("it is not a KubeletConfiguration"),
+        Err(_) if text.trim().is_empty() => Ok(serde_json::Map::new()),
+        Err(error) => bail!("it is not valid YAML or JSON: {error}"),
+    }
+}
+
+/// Sets or removes [`KEY`] in YAML or JSON, and leaves all other bytes.
+///
+/// Each place and spelling that could be right is tried, and the parser tells which has the intended meaning.
+fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
+    let mut wanted = parse(text)?;
+    let splice = |range: Range<usize>, new: &str| [&text[..range.start], new, &text[range.end..]].concat();
+    let (end, mut candidates) = (line_end(text), Vec::new());
+    let line_start = |at: usize| text[..at].rfind('\n').map_or(text.len() - text::without_bom(text).len(), |at| at + 1);
+    let quoted = endpoint.map(|endpoint| Value::from(endpoint).to_string());
+
+    for (at, _) in text.match_indices(KEY) {
+        let Some(colon) = text[at..].find(':').map(|offset| at + offset + 1) else { continue };
+        let start = text.len() - text[colon..].trim_start().len();
+        let stop = text[start..].find([' ', '\t', ',', '}', '\r', '\n']).map_or(text.len(), |offset| start + offset);
+        if let Some(quoted) = &quoted {
+            candidates.extend([splice(start..stop, quoted), splice(colon..colon, &format!(" {quoted}"))]);
+            continue;
+        }
+        let key = text[..at].trim_end_matches(['"', '\'']).len();
+        let line = line_start(at)..text[stop..].find('\n').map_or(text.len(), |offset| stop + offset + 1);
+        let comma = text[..key].trim_end().strip_suffix(',').map_or(key, str::len);
+        let after = stop + usize::from(text[stop..].starts_with(','));
+        candidates.extend([splice(line, ""), splice(key..after, ""), splice(comma..stop, "")]);
+    }
+    if let Some(quoted) = &quoted {
+        // Beside `kind`, which every such file has at its top level.
+        for (at, _) in text.match_indices("kind") {
+            let (key, line) = (text[..at].trim_end_matches(['"', '\'']).len(), line_start(at));
+            let indent = &text[line..key.max(line)];
+            if indent.trim().is_empty() {
+                let entries = [format!("{KEY}: {quoted}"), format!("\"{KEY}\": {quoted},")];
+                candidates.extend(entries.map(|entry| splice(line..line, &format!("{indent}{entry}{end}"))));
+            }
+            candidates.push(splice(key..key, &format!("\"{KEY}\": {quoted},")));
+        }
+    }
+
+    match endpoint {
+        Some(endpoint) => wanted.insert(KEY.to_owned(), endpoint.into()),
+        None => wanted.remove(KEY),
+    };
+    let is_json = |text: &str| text::from_json::<Value>(text).is_ok();
+    let fits = |new: &String| is_json(new) == is_json(text) && parse(new).is_ok_and(|new| new == wanted);
+    candidates.into_iter().find(fits).with_context(|| match endpoint {
+        Some(endpoint) => format!("its layout is unknown: add `{KEY}: {endpoint}` yourself, and restart kubelet"),
+        None => format!("its layout is unknown: remove `{KEY}` yourself, and restart kubelet"),
+    })
+}
+
+#[cfg(test)]
+mod tests;

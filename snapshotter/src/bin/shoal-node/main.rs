@@ -1,0 +1,114 @@
+//! `shoal-node`: sets a node up for Shoal, checks it, and returns it to overlayfs.
+#![forbid(unsafe_code)]
+
+/// Prints a line. A closed output must not stop a run between two steps.
+macro_rules! say {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        drop(writeln!(std::io::stdout(), $($text)*));
+    }};
+}
+
+mod adopt;
+mod client;
+mod containerd;
+mod doctor;
+mod document;
+mod http;
+mod images;
+mod install;
+mod journal;
+mod kubelet;
+mod purge;
+mod retire;
+mod service;
+mod settings;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use nydus_registry::text;
+use nydus_snapshotter::config::{Config, Settings};
+
+/// Sets a node up for Shoal, checks it, and returns it to overlayfs.
+#[derive(Debug, Parser)]
+#[command(name = "shoal-node", version)]
+struct Cli {
+    #[command(flatten)]
+    node: Node,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// The flags that say where things are.
+#[derive(Debug, Args)]
+struct Node {
+    /// containerd's socket [default: that of containerd.service, or else of the running containerd]
+    #[arg(long, global = true, value_name = "SOCKET")]
+    containerd: Option<PathBuf>,
+    /// The snapshotter's configuration
+    #[arg(long, global = true, value_name = "FILE", default_value = "/etc/nydus/config.toml")]
+    config: PathBuf,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Make containerd use the snapshotter, and keep the images on the node working
+    Install(install::Options),
+    /// Let the snapshotter use the layers that overlayfs has unpacked
+    Adopt,
+    /// Return to overlayfs, and remove Shoal once its last container has gone
+    Retire(retire::Options),
+    /// Check the node, and print each problem with its fix
+    Doctor(doctor::Options),
+}
+
+impl Node {
+    /// Loads the snapshotter's configuration, with the flags of its unit.
+    fn settings(&self) -> Result<Settings> {
+        let path = self.config.display();
+        ensure!(self.config.exists(), "{path} does not exist: install Shoal's package or tarball first");
+        let unit = service::Service::of_unit(install::SNAPSHOTTER_UNIT)?;
+        let unit = unit.filter(|unit| unit.path_flag(&["config"]).as_ref() == Some(&self.config));
+        let flag = |name| unit.as_ref().and_then(|unit| unit.path_flag(&[name]));
+        let cli = nydus_snapshotter::cli::Cli {
+            config: Some(self.config.clone()),
+            root: flag("root"),
+            address: flag("address"),
+            nydusd: flag("nydusd"),
+            nydusd_config: flag("nydusd-config"),
+            ..Default::default()
+        };
+        Ok(Settings::load(&cli).with_context(|| format!("loading {path}"))?.0)
+    }
+
+    fn snapshotter(&self) -> Result<Config> {
+        Ok(self.settings()?.config)
+    }
+}
+
+#[expect(clippy::print_stderr, reason = "the error goes to the terminal")]
+fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
+        return exit;
+    }
+    match run(Cli::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("shoal-node: {}", text::report(&*error));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+#[tokio::main]
+async fn run(Cli { node, command }: Cli) -> Result<()> {
+    match command {
+        Command::Install(options) => install::run(&node, &options).await,
+        Command::Adopt => adopt::run(&node).await,
+        Command::Retire(options) => retire::run(&node, &options).await,
+        Command::Doctor(options) => doctor::run(&node, &options).await,
+    }
+}

@@ -1,0 +1,127 @@
+//! Removes Shoal from a node whose containerd no longer knows it, as the packages' purge does, but without a shell.
+//!
+//! Every step can be repeated, and this program and the unit that runs it go last.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Context, Result, ensure};
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::service::{self, systemctl};
+use crate::{journal, retire};
+
+const UNITS: [&str; 3] = ["nydus-snapshotter.socket", "nydus-snapshotter.service", "nydus-p2p.service"];
+const STATE: [&str; 4] = [
+    "/var/lib/containerd/io.containerd.snapshotter.v1.nydus",
+    "/var/lib/nydus-p2p",
+    "/run/containerd-nydus",
+    "/etc/nydus",
+];
+const PREFIX: &str = "/usr/local";
+/// The tarball's files, relative to [`PREFIX`].
+const MANIFEST: &str = "/usr/local/lib/shoal/manifest";
+const PROGRAM: &str = "bin/shoal-node";
+/// A file of the Debian package.
+const DEBIAN: &str = "/usr/lib/shoal/lifecycle";
+
+/// Returns the mountpoints and options of all mounts.
+fn mounts() -> Result<Vec<(PathBuf, String)>> {
+    let table = fs::read("/proc/self/mounts").context("reading the mount table")?;
+    let row = |row: &str| {
+        let mut fields = row.split(' ').map(|field| field.replace("\\040", " "));
+        Some((fields.nth(1)?.into(), fields.nth(1)?))
+    };
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(row).collect())
+}
+
+/// Returns an overlay that has a layer below `root`.
+pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
+    let marks = ["upperdir", "lowerdir"].map(|option| format!("{option}={}/", root.display()));
+    Ok(mounts()?.into_iter().find(|(_, options)| marks.iter().any(|mark| options.contains(mark))).map(|mount| mount.0))
+}
+
+fn on_units(words: &[&str]) -> Result<()> {
+    for unit in UNITS {
+        if service::property(unit, "LoadState")? == "loaded" {
+            systemctl(&[words, &[unit]].concat())?;
+        }
+    }
+    Ok(())
+}
+
+/// Stops the services, and nydusd, which outlives them.
+pub(crate) async fn stop(root: &Path) -> Result<()> {
+    on_units(&["stop"])?;
+    let real = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+    for (mountpoint, _) in mounts()?.iter().rev().filter(|(path, _)| path.starts_with(&real) && *path != real) {
+        match umount2(mountpoint, MntFlags::MNT_DETACH) {
+            // It went with another mount.
+            Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
+            Err(error) => return Err(error).with_context(|| format!("unmounting {}", mountpoint.display())),
+        }
+    }
+    let daemons = || {
+        let serves_root = |pair: &[String]| pair[0] == "--apisock" && Path::new(&pair[1]).starts_with(root);
+        let mut all = service::processes()?;
+        all.retain(|pid| service::arguments(*pid).is_ok_and(|args| args.windows(2).any(serves_root)));
+        anyhow::Ok(all)
+    };
+    let are_gone = async || daemons()?.is_empty().then_some(()).context("nydusd does not exit");
+    // nydusd ends with its mount, unless a pod that has mounted the host's directories holds a copy of it.
+    if service::retry(Duration::from_secs(5), |_| true, are_gone).await.is_err() {
+        for pid in daemons()? {
+            kill(Pid::from_raw(pid), Signal::SIGKILL)
+                .or_else(|error| if error == nix::Error::ESRCH { Ok(()) } else { Err(error) })?;
+        }
+    }
+    service::retry(Duration::from_secs(30), |_| true, are_gone).await
+}
+
+/// Deletes the state, the configuration, the programs and the `extra` directories.
+pub(crate) fn delete(extra: &[PathBuf]) -> Result<()> {
+    for directory in extra.iter().map(PathBuf::as_path).chain(STATE.map(Path::new)) {
+        remove_tree(directory)?;
+    }
+    remove_tree(Path::new(journal::DIRECTORY))?;
+    if Path::new(DEBIAN).exists() {
+        service::output(Command::new("dpkg").args(["--purge", "shoal"]))?;
+        return retire::unschedule();
+    }
+    on_units(&["disable", "--now"])?;
+    let Some(manifest) = journal::read(Path::new(MANIFEST))? else {
+        say!("the programs came from no package, and stay");
+        return retire::unschedule();
+    };
+    let prefix = Path::new(PREFIX);
+    manifest
+        .lines()
+        .filter(|file| !file.is_empty() && *file != PROGRAM)
+        .try_for_each(|file| remove_file(&prefix.join(file)))?;
+    ["share/shoal", "share/doc/shoal"].iter().try_for_each(|directory| remove_tree(&prefix.join(directory)))?;
+    retire::unschedule()?;
+    remove_file(&prefix.join(PROGRAM))?;
+    remove_tree(&prefix.join("lib/shoal"))
+}
+
+fn remove_file(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other.with_context(|| format!("deleting {}", path.display())),
+    }
+}
+
+/// Follows no link, so the layers of overlayfs stay. A directory that is a mountpoint stays, empty.
+fn remove_tree(path: &Path) -> Result<()> {
+    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let inner = mounts()?.into_iter().map(|mount| mount.0).find(|inner| inner.starts_with(&real) && *inner != real);
+    ensure!(inner.is_none(), "cannot delete {}: unmount {}", path.display(), inner.unwrap_or_default().display());
+    match fs::remove_dir_all(path) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy) => Ok(()),
+        other => other.with_context(|| format!("deleting {}", path.display())),
+    }
+}

@@ -1,0 +1,288 @@
+//! `retire`, in two phases, because running containers have their files on the snapshotter.
+//!
+//! The first sends new pods to overlayfs. The second is a unit that waits for the last container, and removes Shoal. A retirement is under
+//! way exactly while that unit's file exists.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nydus_registry::text;
+use nydus_snapshotter::config::Config;
+
+use crate::client::{CRI_NAMESPACE, Client};
+use crate::containerd::Containerd;
+use crate::images::{self, SNAPSHOT_REF};
+use crate::journal::{self, Change, Journal, Lock, Retirement};
+use crate::kubelet::{self, Kubelet};
+use crate::service::{self, systemctl};
+use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
+use crate::{Node, purge};
+
+const UNIT: &str = "shoal-retire.service";
+const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
+const DOCKER_CONFIG: &str = "/etc/docker/daemon.json";
+const POLL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Neither edit nor restart containerd, but print the changes and wait for them
+    #[arg(long)]
+    no_containerd: bool,
+    /// Also delete this directory in the end, such as a custom cache. Can be repeated
+    #[arg(long, value_name = "DIR")]
+    remove: Vec<PathBuf>,
+    /// Return only when Shoal is removed
+    #[arg(long)]
+    wait: bool,
+    /// Stop a retirement and keep Shoal. `install` then selects the snapshotter again
+    #[arg(long, conflicts_with_all = ["no_containerd", "remove", "wait"])]
+    cancel: bool,
+    /// Continue a retirement: what its unit runs
+    #[arg(long, hide = true)]
+    finish: bool,
+}
+
+pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
+    if options.finish {
+        return finish(node).await;
+    }
+    let lock = Lock::take()?;
+    if options.cancel {
+        return cancel();
+    }
+    if !node.config.exists() && !is_under_way() {
+        say!("Shoal is not installed");
+        return Ok(());
+    }
+    ensure!(service::has_systemd(), "systemd is not running: undo the installation by hand, as INSTALL.md describes");
+    for path in &options.remove {
+        let is_plain = path.is_absolute() && path.components().all(|part| part.as_os_str() != "..");
+        ensure!(
+            is_plain && path.components().count() > 2,
+            "--remove {}: name an absolute path below the top level",
+            path.display()
+        );
+    }
+    let docker =
+        journal::read(Path::new(DOCKER_CONFIG))?.and_then(|file| text::from_json::<serde_json::Value>(file).ok());
+    ensure!(
+        docker.is_none_or(|config| config["storage-driver"] != NYDUS),
+        "Docker uses the snapshotter: remove \"storage-driver\" from {DOCKER_CONFIG}, and restart Docker"
+    );
+
+    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    journal.retirement = Retirement { no_containerd: options.no_containerd, remove: options.remove.clone() };
+    journal.save()?;
+    // The unit waits for the lock, and so completes this run if it is killed.
+    let was_under_way = is_under_way();
+    schedule(node)?;
+    if let Err(error) = deselect(node, &mut journal).await {
+        return if was_under_way { Err(error) } else { cancel().and(Err(error)) };
+    }
+    say!("{UNIT} removes Shoal when its last container has gone; `shoal-node install` cancels that");
+    drop(lock);
+    if options.wait { finish(node).await } else { Ok(()) }
+}
+
+pub(crate) fn is_under_way() -> bool {
+    Path::new(UNIT_FILE).exists()
+}
+
+fn schedule(node: &Node) -> Result<()> {
+    let mut words = vec![std::env::current_exe().context("finding this program")?, "retire".into(), "--finish".into()];
+    words.extend(["--config".into(), std::path::absolute(&node.config)?]);
+    if let Some(socket) = &node.containerd {
+        words.extend(["--containerd".into(), std::path::absolute(socket)?]);
+    }
+    let words: Vec<String> = words.iter().map(|word| format!("{word:?}").replace('%', "%%")).collect();
+    let unit = format!(
+        "[Unit]\nDescription=Removes Shoal when its last container has gone\nDocumentation=man:shoal-node(1)\n\n\
+         [Service]\nExecStart={}\nRestart=on-failure\nRestartSec=30\n\n[Install]\nWantedBy=multi-user.target\n",
+        words.join(" ")
+    );
+    journal::replace(Path::new(UNIT_FILE), Some(&unit), 0o644)?;
+    systemctl(&["enable", UNIT])?;
+    systemctl(&["restart", "--no-block", UNIT]).map(drop)
+}
+
+/// Ends a retirement. The caller holds the lock, so the unit is between two steps.
+pub(crate) fn cancel() -> Result<()> {
+    if is_under_way() {
+        systemctl(&["stop", UNIT])?;
+        unschedule()?;
+        say!("cancelled the removal of Shoal");
+    }
+    Ok(())
+}
+
+/// Deletes the unit. Its process, which may be this one, ends when it sees that.
+pub(crate) fn unschedule() -> Result<()> {
+    if is_under_way() {
+        systemctl(&["disable", UNIT])?;
+        journal::replace(Path::new(UNIT_FILE), None, 0)?;
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
+}
+
+/// The first phase. kubelet comes first, because it does not start without its image endpoint.
+async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
+    // The purge was interrupted, after containerd and kubelet were done.
+    if !node.config.exists() {
+        return Ok(());
+    }
+    let (snapshotter, containerd, kubelet) = (node.snapshotter()?, Containerd::find(node).await?, Kubelet::find()?);
+    containerd.dump()?;
+    let changes = kubelet::removals(kubelet.as_ref(), journal, &snapshotter.address)?;
+    kubelet::apply(kubelet.as_ref(), journal, &changes).await?;
+    match step_back(&containerd, &snapshotter, journal, Stage::Registered).await? {
+        Some(step) => say!("waiting for {step}"),
+        None => remove_stranded(&containerd).await?,
+    }
+    Ok(())
+}
+
+/// Takes containerd back to `stage`. Returns what the operator has to do instead, if anything.
+async fn step_back(
+    containerd: &Containerd,
+    snapshotter: &Config,
+    journal: &mut Journal,
+    stage: Stage,
+) -> Result<Option<String>> {
+    let changes = containerd.removals(journal, stage)?;
+    let running = async || containerd.running_stage(&snapshotter.root).await;
+    let stale = service::retry(Duration::from_secs(60), |_| true, running).await? > stage;
+    let manual = containerd.manual_step();
+    let by_request = journal.retirement.no_containerd.then(|| "make these changes, and restart containerd".to_owned());
+    if let Some(step) = manual.or(by_request) {
+        let diffs: String = changes.iter().map(Change::diff).collect();
+        return Ok((stale || containerd.dump()?.stage() > stage).then(|| format!("the operator:\n{diffs}{step}")));
+    }
+    let check = |dump: &Dump| {
+        ensure!(dump.stage() <= stage, "containerd's files still name nydus: remove it from them by hand");
+        Ok(())
+    };
+    containerd.transaction(journal, async |edits| edits.apply(&changes, stale, check).await).await.map(|()| None)
+}
+
+/// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep their files.
+async fn remove_stranded(containerd: &Containerd) -> Result<()> {
+    let (client, dump) = (containerd.client(), containerd.dump()?);
+    let mut stranded =
+        images::stranded(&client, dump.cri_snapshotter().filter(|name| !name.is_empty()).unwrap_or(OVERLAYFS)).await?;
+    stranded.retain(|image| image.holders.iter().all(|holder| holder == NYDUS));
+    for image in &stranded {
+        client.remove_image(&image.name).await?;
+    }
+    if !stranded.is_empty() {
+        say!("removed the images that need Shoal: {}", images::summary(&stranded));
+    }
+    Ok(())
+}
+
+/// The second phase.
+async fn finish(node: &Node) -> Result<()> {
+    let (mut reported, mut found, mut is_first) = (String::new(), None, true);
+    loop {
+        let lock = Lock::take()?;
+        if !is_under_way() {
+            return Ok(());
+        }
+        let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+        if node.config.exists() {
+            let (containerd, snapshotter) = match found.take() {
+                Some(found) => found,
+                None => {
+                    deselect(node, &mut journal).await?;
+                    (Containerd::find(node).await?, node.snapshotter()?)
+                }
+            };
+            if let Some(reason) = unregister(&containerd, &snapshotter, &mut journal, &mut is_first).await? {
+                if reason != reported {
+                    say!("waiting for {reason}");
+                }
+                (reported, found) = (reason, Some((containerd, snapshotter)));
+                drop(lock);
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            purge::stop(&snapshotter.root).await?;
+        }
+        purge::delete(&journal.retirement.remove)?;
+        say!("Shoal is removed");
+        return Ok(());
+    }
+}
+
+/// Takes the snapshotter out of containerd, or returns what that waits for.
+async fn unregister(
+    containerd: &Containerd,
+    snapshotter: &Config,
+    journal: &mut Journal,
+    is_first: &mut bool,
+) -> Result<Option<String>> {
+    let client = containerd.client();
+    let mut ended = Vec::new();
+    let look = async {
+        if containerd.running_stage(&snapshotter.root).await? == Stage::Selected {
+            return Ok(Some("CRI to use another snapshotter".to_owned()));
+        }
+        // Also here, because the operator may be the one who has switched CRI.
+        if std::mem::take(is_first) {
+            remove_stranded(containerd).await?;
+        }
+        let ended_in_cri = if containerd.has_cri().await? { client.ended_in_cri().await? } else { HashSet::new() };
+        let mut living = Vec::new();
+        for client in client.namespaces().await? {
+            let ours = client
+                .containers()
+                .await?
+                .into_iter()
+                .filter(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
+            for container in ours {
+                match client.namespace == CRI_NAMESPACE && ended_in_cri.contains(&container.id) {
+                    true => ended.push(container.id),
+                    false => living.push(format!("{}/{:.12}", client.namespace, container.id)),
+                }
+            }
+        }
+        anyhow::Ok(match living.first() {
+            Some(first) => Some(format!("{} containers on the snapshotter, such as {first}", living.len())),
+            None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
+        })
+    };
+    // containerd may be restarting.
+    if let Some(reason) = look.await.unwrap_or_else(|error| Some(format!("containerd: {error:#}"))) {
+        return Ok(Some(reason));
+    }
+
+    // kubelet keeps ended containers for their logs for as long as their pod exists.
+    for id in ended {
+        client.detach(&id).await?;
+    }
+    remove_stranded(containerd).await?;
+    let is_registered = client.has_snapshotter(NYDUS).await?;
+    for client in client.namespaces().await? {
+        remove_snapshots(&client, is_registered).await?;
+    }
+    step_back(containerd, snapshotter, journal, Stage::Absent).await
+}
+
+/// Leaves no trace of the snapshots in containerd, which would break a later installation.
+async fn remove_snapshots(client: &Client, is_registered: bool) -> Result<()> {
+    let label = format!("{SNAPSHOT_REF}{NYDUS}");
+    for (digest, _) in client.blobs().await?.iter().filter(|(_, labels)| labels.contains_key(&label)) {
+        client.label(digest, &label, "").await?;
+    }
+    client.unlease(NYDUS, |_| false).await?;
+    if is_registered {
+        let mut parents = client.snapshots(NYDUS).await?;
+        while let Some(leaf) = parents.keys().find(|name| !parents.values().any(|parent| parent == *name)).cloned() {
+            client.remove_snapshot(NYDUS, &leaf).await?;
+            parents.remove(&leaf);
+        }
+    }
+    client.lease().await?.release().await
+}

@@ -1,0 +1,187 @@
+//! Finds a program's process and systemd unit, and restarts it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use nydus_registry::input;
+
+/// containerd recovers every container before it answers, which takes minutes on a full node.
+const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL: Duration = Duration::from_millis(200);
+
+/// A program that runs, or that a unit would start.
+#[derive(Debug, Clone)]
+pub(crate) struct Service {
+    pub(crate) program: PathBuf,
+    pub(crate) args: Vec<String>,
+    pub(crate) pid: Option<i32>,
+    /// May be that of a program that starts this one, such as k3s.
+    pub(crate) unit: Option<String>,
+    /// Its working directory.
+    pub(crate) directory: PathBuf,
+}
+
+impl Service {
+    /// Prefers the process of `NAME.service` to any other of that name, and that to the unit's command.
+    pub(crate) fn find(name: &str) -> Result<Option<Self>> {
+        let unit = format!("{name}.service");
+        let is_named =
+            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim() == name);
+        // A process that has exited since it was listed is skipped.
+        let mut found: Vec<Self> = processes()?.into_iter().filter(is_named).flat_map(Self::of_process).collect();
+        if let Some(index) = found.iter().position(|service| service.unit.as_ref() == Some(&unit)) {
+            return Ok(Some(found.swap_remove(index)));
+        }
+        ensure!(
+            found.len() < 2,
+            "{} processes are named {name}, and none is {unit}: stop the others, or name containerd's socket with --containerd",
+            found.len()
+        );
+        if found.is_empty() { Self::of_unit(&unit) } else { Ok(found.pop()) }
+    }
+
+    pub(crate) fn of_unit(unit: &str) -> Result<Option<Self>> {
+        if !has_systemd() {
+            return Ok(None);
+        }
+        // `{ path=/usr/bin/x ; argv[]=/usr/bin/x --flag ; ignore_errors=no ; ... }`
+        let start = property(unit, "ExecStart")?;
+        let field = |name: &str| Some(start.split_once(name)?.1.split(" ;").next()?.to_owned());
+        Ok(field("path=").map(|program| Self {
+            program: program.into(),
+            args: field("argv[]=").unwrap_or_default().split_whitespace().skip(1).map(str::to_owned).collect(),
+            pid: None,
+            unit: Some(unit.to_owned()),
+            directory: "/".into(),
+        }))
+    }
+
+    pub(crate) fn of_process(pid: i32) -> Result<Self> {
+        let read = || {
+            let program = fs::read_link(format!("/proc/{pid}/exe"))?.to_string_lossy().into_owned();
+            let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+            let unit = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
+            std::io::Result::Ok(Self {
+                // After an upgrade, the file at this path is what a restart will run.
+                program: program.trim_end_matches(" (deleted)").into(),
+                args: arguments(pid)?,
+                pid: Some(pid),
+                unit: unit.map(str::to_owned),
+                directory: fs::read_link(format!("/proc/{pid}/cwd"))?,
+            })
+        };
+        read().with_context(|| format!("inspecting process {pid}"))
+    }
+
+    /// Returns the last value of a flag with one of these names.
+    pub(crate) fn flag(&self, names: &[&str]) -> Option<&str> {
+        self.args.iter().enumerate().rev().find_map(|(index, arg)| {
+            let flag = arg.strip_prefix('-')?.trim_start_matches('-');
+            match flag.split_once('=') {
+                Some((name, value)) => names.contains(&name).then_some(value),
+                None => self.args.get(index + 1).filter(|_| names.contains(&flag)).map(String::as_str),
+            }
+        })
+    }
+
+    pub(crate) fn path_flag(&self, names: &[&str]) -> Option<PathBuf> {
+        self.flag(names).filter(|path| !path.is_empty()).map(|path| self.directory.join(path))
+    }
+
+    /// Returns the unit, unless it is that of another program.
+    pub(crate) fn own_unit(&self, name: &str) -> Option<&str> {
+        self.unit.as_deref().filter(|unit| unit.contains(name) && has_systemd())
+    }
+}
+
+/// Lists the processes of this PID namespace, without those of containers.
+pub(crate) fn processes() -> Result<Vec<i32>> {
+    let own = fs::read_link("/proc/self/ns/pid").context("reading /proc")?;
+    let all = fs::read_dir("/proc").context("reading /proc")?.flatten();
+    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|theirs| theirs == own)).collect())
+}
+
+pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
+    let line = fs::read(format!("/proc/{pid}/cmdline"))?;
+    Ok(String::from_utf8_lossy(&line).split_terminator('\0').skip(1).map(str::to_owned).collect())
+}
+
+pub(crate) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Returns a command's output, or its last complaint as the error.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    let output = input::run(command, &[], TIMEOUT).with_context(|| format!("running `{line}`"))?;
+    let complaint = String::from_utf8_lossy(&output.stderr);
+    let complaint: Vec<&str> = complaint.lines().filter(|line| !line.contains("level=warning")).collect();
+    ensure!(output.status.success(), "`{line}` failed: {}", complaint.join(" "));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+pub(crate) fn systemctl(args: &[&str]) -> Result<String> {
+    output(Command::new("systemctl").args(args))
+}
+
+pub(crate) fn property(unit: &str, name: &str) -> Result<String> {
+    let line = systemctl(&["show", "--property", name, unit])?;
+    Ok(line.split_once('=').map_or("", |(_, value)| value).trim().to_owned())
+}
+
+pub(crate) fn is_disabled(unit: &str) -> Result<bool> {
+    Ok(has_systemd() && property(unit, "UnitFileState")? == "disabled")
+}
+
+/// Restarts a unit, and waits until `ready` succeeds. Fails at once if its process ends.
+pub(crate) async fn restart(unit: &str, ready: impl AsyncFn() -> Result<()>) -> Result<()> {
+    say!("restarting {unit}");
+    let hint = || format!("{unit} did not start (see `journalctl -u {unit}`)");
+    // Earlier starts may have used up its limit.
+    if property(unit, "ActiveState")? != "inactive" {
+        systemctl(&["reset-failed", unit])?;
+    }
+    systemctl(&["restart", unit]).with_context(hint)?;
+    let (begin, pid) = (Instant::now(), property(unit, "MainPID")?);
+    while let Err(error) = ready().await {
+        if pid == "0" || property(unit, "MainPID")? != pid || begin.elapsed() > TIMEOUT {
+            bail!(error.context(hint()));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// Repeats `attempt` while it fails in a way that `is_passing`, for at most `limit`.
+pub(crate) async fn retry<T>(
+    limit: Duration,
+    is_passing: impl Fn(&anyhow::Error) -> bool,
+    attempt: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
+    let begin = Instant::now();
+    loop {
+        match attempt().await {
+            Err(error) if is_passing(&error) && begin.elapsed() < limit => tokio::time::sleep(POLL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Returns the kernel's major and minor version.
+pub(crate) fn kernel() -> Result<(u32, u32)> {
+    let name = nix::sys::utsname::uname()?;
+    version(&name.release().to_string_lossy()).context("the kernel's version is unreadable")
+}
+
+/// Returns the first major and minor version among the words of `text`.
+pub(crate) fn version(text: &str) -> Option<(u32, u32)> {
+    text.split_whitespace().find_map(|word| {
+        let (major, rest) = word.trim_start_matches('v').split_once('.')?;
+        Some((major.parse().ok()?, rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?))
+    })
+}

@@ -1,0 +1,207 @@
+//! The settings that Shoal needs from containerd: where they go in its files, how they come out again, and whether they are in force.
+//!
+//! They are written into the existing files, not into a drop-in. On containerd 1.x an import replaces a plugin's whole section, and on any
+//! version a later import wins, so each setting goes into the file that has the last word on it.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use toml_edit::{Array, ArrayOfTables, Item, Table, TableLike, Value};
+
+use crate::document::Document;
+
+/// The snapshotter's name in containerd.
+pub(crate) const NYDUS: &str = "nydus";
+pub(crate) const OVERLAYFS: &str = "overlayfs";
+
+const PLUGIN: &[&str] = &["proxy_plugins", NYDUS];
+const ANNOTATIONS: &[&str] = &["proxy_plugins", NYDUS, "exports", "enable_remote_snapshot_annotations"];
+const UNPACK: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
+/// CRI's section in files of version 1, of version 2, and for containerd 2.x.
+const CRI: [&[&str]; 3] = [
+    &["plugins", "cri", "containerd"],
+    &["plugins", "io.containerd.grpc.v1.cri", "containerd"],
+    &["plugins", "io.containerd.cri.v1.images"],
+];
+
+fn cri_keys() -> [(&'static str, Value); 3] {
+    [
+        ("snapshotter", NYDUS.into()),
+        ("disable_snapshot_annotations", false.into()),
+        ("discard_unpacked_layers", false.into()),
+    ]
+}
+
+fn below<'a>(table: &[&'a str], key: &'a str) -> Vec<&'a str> {
+    [table, &[key]].concat()
+}
+
+/// How far containerd uses the snapshotter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Absent,
+    /// As a plugin, for the containers that name it.
+    Registered,
+    /// For all new pods.
+    Selected,
+}
+
+/// What containerd is told about the snapshotter.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Plugin<'a> {
+    pub(crate) address: &'a Path,
+    pub(crate) root: &'a Path,
+    /// Whether the kernel can map the owners of layers.
+    pub(crate) remap_ids: bool,
+}
+
+/// Adds the settings of `stage` to the files of containerd `major`.x, given in the order in which it loads them.
+pub(crate) fn add(files: &mut [Document], major: u32, plugin: Plugin<'_>, stage: Stage) -> Result<()> {
+    let last = |files: &[Document], path: &[&str]| files.iter().rposition(|file| file.get(path).is_some());
+    let owner = |files: &[Document], path: &[&str]| last(files, if major == 1 { &path[..2] } else { path });
+
+    let file = &mut files[last(files, PLUGIN).unwrap_or(0)];
+    let text = |path: &Path| Value::from(&*path.to_string_lossy());
+    file.set(&below(PLUGIN, "type"), "snapshot".into())?;
+    file.set(&below(PLUGIN, "address"), text(plugin.address))?;
+    if plugin.remap_ids && file.get(&below(PLUGIN, "capabilities")).is_none() {
+        file.set(&below(PLUGIN, "capabilities"), Array::from_iter(["remap-ids"]).into())?;
+    }
+    file.set(&[PLUGIN, &["exports", "root"]].concat(), text(plugin.root))?;
+    file.set(ANNOTATIONS, "true".into())?;
+    if stage != Stage::Selected {
+        return Ok(());
+    }
+
+    let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
+    // A file of version 2 also gets the section that containerd 2.x will read after an upgrade.
+    let wanted = match (major, version) {
+        (1, ..=1) => [true, false, false],
+        (1, _) => [false, true, true],
+        _ => [false, false, true],
+    };
+    for (section, is_wanted) in CRI.into_iter().zip(wanted) {
+        for (key, value) in cri_keys() {
+            let path = below(section, key);
+            // containerd 2.x may migrate a key of an older section over the new one.
+            let found = owner(files, &path).filter(|_| is_wanted || major > 1);
+            if let Some(index) = found.or(is_wanted.then_some(0)) {
+                files[index].set(&path, value)?;
+            }
+        }
+    }
+    if wanted[2] {
+        add_unpacker(&mut files[owner(files, UNPACK).unwrap_or(0)])?;
+    }
+    Ok(())
+}
+
+fn add_unpacker(file: &mut Document) -> Result<()> {
+    let present = unpackers(file);
+    let names: &[&str] = match &present[..] {
+        // A list replaces the default one.
+        [] => &[OVERLAYFS, NYDUS],
+        _ if present.contains(&NYDUS) => &[],
+        _ => &[NYDUS],
+    };
+    if file.get(UNPACK).is_none() {
+        file.insert(UNPACK, Item::ArrayOfTables(ArrayOfTables::new()))?;
+    }
+    for name in names {
+        let entry = Table::from_iter([("platform", "linux"), ("snapshotter", name)]);
+        match file.get_mut(UNPACK) {
+            Some(Item::ArrayOfTables(list)) => list.push(entry),
+            other => other
+                .and_then(Item::as_array_mut)
+                .context("unpack_config is not a list")?
+                .push(entry.into_inline_table()),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the snapshotters for which the transfer service unpacks.
+fn unpackers(file: &Document) -> Vec<&str> {
+    let entries = (0..).map_while(|index: usize| file.get(UNPACK)?.get(index));
+    entries.map(|entry| entry.get("snapshotter").and_then(Item::as_str).unwrap_or_default()).collect()
+}
+
+/// Takes the settings beyond `stage` out of a file, with the values of `original`, the file before the first installation.
+pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> Result<()> {
+    for section in CRI {
+        // Configured by hand: the earlier values are unknown, so the defaults return.
+        let before = Some(original).filter(|file| file.string(&below(section, "snapshotter")) != Some(NYDUS));
+        for (key, value) in cri_keys() {
+            let path = below(section, key);
+            match before.and_then(|file| file.get(&path)?.as_value()) {
+                _ if !file.holds(&path, &value) => {}
+                Some(old) => file.set(&path, old.clone())?,
+                None => file.remove(&path),
+            }
+        }
+        file.prune(section, before);
+    }
+    if unpackers(file).contains(&NYDUS) {
+        let is_other = |entry: &dyn TableLike| entry.get("snapshotter").and_then(Item::as_str) != Some(NYDUS);
+        match file.get_mut(UNPACK) {
+            Some(Item::ArrayOfTables(list)) => list.retain(|entry| is_other(entry)),
+            Some(Item::Value(Value::Array(list))) => {
+                list.retain(|entry| entry.as_inline_table().is_none_or(|entry| is_other(entry)));
+            }
+            _ => {}
+        }
+        let before = Some(original).filter(|file| !unpackers(file).contains(&NYDUS));
+        let first = file.get(UNPACK).and_then(|list| list.get(0)?.as_table_like());
+        let is_default = unpackers(file) == [OVERLAYFS] && first.is_some_and(|entry| entry.len() == 2);
+        if is_default && before.is_none_or(|file| unpackers(file).is_empty()) {
+            file.remove(UNPACK);
+        }
+        file.prune(&UNPACK[..2], before);
+    }
+    if stage == Stage::Absent && file.get(PLUGIN).is_some() {
+        file.remove(PLUGIN);
+        file.prune(&PLUGIN[..1], Some(original).filter(|file| file.get(PLUGIN).is_none()));
+    }
+    Ok(())
+}
+
+/// The output of `containerd config dump`: the settings in force after a restart.
+#[derive(Debug, Clone)]
+pub(crate) struct Dump(pub(crate) Document);
+
+impl Dump {
+    /// Returns CRI's section; `None` if containerd 1.x has CRI disabled.
+    fn cri(&self) -> Option<&'static [&'static str]> {
+        CRI.into_iter().rev().find(|section| self.0.get(section).is_some())
+    }
+
+    pub(crate) fn cri_snapshotter(&self) -> Option<&str> {
+        self.0.string(&below(self.cri()?, "snapshotter"))
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        match self.0.get(PLUGIN) {
+            _ if self.cri_snapshotter() == Some(NYDUS) => Stage::Selected,
+            Some(_) => Stage::Registered,
+            None => Stage::Absent,
+        }
+    }
+
+    /// Lists the settings of `stage` that are not in force.
+    pub(crate) fn missing(&self, address: &Path, stage: Stage) -> Vec<String> {
+        let mut wanted: Vec<(Vec<&str>, Value)> = vec![
+            (below(PLUGIN, "type"), "snapshot".into()),
+            (below(PLUGIN, "address"), (&*address.to_string_lossy()).into()),
+        ];
+        let mut missing = Vec::new();
+        if let Some(section) = self.cri().filter(|_| stage == Stage::Selected) {
+            wanted.extend(cri_keys().map(|(key, value)| (below(section, key), value)));
+            if section == CRI[2] {
+                wanted.push((ANNOTATIONS.to_vec(), "true".into()));
+                missing.extend((!unpackers(&self.0).contains(&NYDUS)).then(|| "an unpack_config for nydus".to_owned()));
+            }
+        }
+        wanted.retain(|(path, value)| !self.0.holds(path, value));
+        wanted.iter().map(|(path, value)| format!("{} = {value}", path.join("."))).chain(missing).collect()
+    }
+}
