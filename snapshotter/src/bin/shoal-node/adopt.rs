@@ -40,12 +40,11 @@ pub(crate) async fn all(client: &Client) -> Result<usize> {
     let mut count = 0;
     let has_overlayfs = client.has_snapshotter(OVERLAYFS).await?;
     for client in client.namespaces().await? {
-        let is_passing = |error: &anyhow::Error| client::code(error) == Some(Code::Unavailable);
         let adopt = async || {
             forget_lost(&client).await?;
             if has_overlayfs { namespace(&client).await } else { Ok(0) }
         };
-        let adopted = service::retry(RECONNECT, is_passing, adopt).await;
+        let adopted = service::retry(RECONNECT, client::is_unavailable, adopt).await;
         count += adopted.with_context(|| format!("adopting the layers of namespace {}", client.namespace))?;
     }
     if count > 0 {

@@ -24,6 +24,7 @@ pub(crate) struct Manifest {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Descriptor {
     pub(crate) media_type: String,
+    pub(crate) artifact_type: String,
     pub(crate) digest: String,
     pub(crate) annotations: Labels,
     pub(crate) platform: Option<Platform>,

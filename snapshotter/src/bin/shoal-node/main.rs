@@ -5,7 +5,9 @@
 macro_rules! say {
     ($($text:tt)*) => {{
         use std::io::Write as _;
-        drop(writeln!(std::io::stdout(), $($text)*));
+        if !cfg!(test) {
+            drop(writeln!(std::io::stdout(), $($text)*));
+        }
     }};
 }
 

@@ -16,8 +16,6 @@ use crate::Node;
 use crate::containerd::Containerd;
 use crate::images::{Descriptor, Manifest};
 
-const NYDUS_FEATURE: &str = "nydus.remoteimage.v1";
-
 pub(super) async fn check(
     found: &mut Findings,
     name: &str,
@@ -174,6 +172,12 @@ struct Selected {
     hides_nydus: bool,
 }
 
+/// Whether an index marks an entry as a Nydus image, in the current or the older way.
+fn is_nydus(entry: &Descriptor) -> bool {
+    let mut features = entry.platform.iter().flat_map(|platform| &platform.features);
+    entry.artifact_type.contains("vnd.nydus.") || features.any(|feature| feature == "nydus.remoteimage.v1")
+}
+
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -193,8 +197,7 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
         manifest.manifests.retain(|child| {
             child.platform.as_ref().is_none_or(|own| own.os == "linux" && own.architecture == architecture())
         });
-        let mut platforms = manifest.manifests.iter().flat_map(|child| &child.platform);
-        hides_nydus |= platforms.any(|platform| platform.features.iter().any(|feature| feature == NYDUS_FEATURE));
+        hides_nydus |= manifest.manifests.iter().any(is_nydus);
         let Some(first) = manifest.manifests.into_iter().next() else { return Ok(None) };
         target = first.digest;
     }

@@ -2,18 +2,19 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::layout::Layout;
 
 use super::Findings;
-use crate::client::Client;
+use crate::client::{self, Client};
 use crate::containerd::Containerd;
 use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::settings::{NYDUS, OVERLAYFS, Stage};
-use crate::{Node, adopt, images, retire};
+use crate::{Node, adopt, images, retire, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
@@ -55,7 +56,9 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
 async fn layers(found: &mut Findings, client: &Client, config: &Config, running: Stage) -> Result<()> {
     let mut lost = 0;
     for client in client.namespaces().await? {
-        lost += adopt::lost(&client).await?.len();
+        // containerd takes a moment to connect to a restarted snapshotter.
+        let ask = async || adopt::lost(&client).await;
+        lost += service::retry(Duration::from_secs(10), client::is_unavailable, ask).await?.len();
     }
     if lost > 0 {
         let what = format!("it remembers {lost} images whose snapshots are gone, as after a forced purge");

@@ -64,9 +64,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     }
     let load = || {
         let template = Template::load(&config.template)?;
-        let mut filled = template.clone();
-        filled.set_work_dir(&config.root);
-        filled.config()?;
+        template.resolve()?;
         anyhow::Ok(template)
     };
     let path = config.template.display();
