@@ -6,5 +6,6 @@ mod lifecycle;
 mod manual;
 mod page;
 mod reboot;
+mod retirement;
 mod samples;
 mod testbed;

@@ -1,7 +1,9 @@
 //! Running images with containerd, the snapshotter and nydusd.
 
+mod adoption;
 mod cache;
 mod containerd;
+mod doctor;
 mod estargz;
 mod golden;
 mod many_layers;

@@ -7,8 +7,16 @@ use anyhow::{Result, ensure};
 use nydus_tests::node::machine::Machine;
 use nydus_tests::process::{bin, run};
 
-pub(super) const PROGRAMS: [&str; 7] =
-    ["containerd-nydus-grpc", "nydus-image", "nydus-overlayfs", "nydus-p2p", "nydusctl", "nydusd", "nydusify"];
+pub(super) const PROGRAMS: [&str; 8] = [
+    "containerd-nydus-grpc",
+    "nydus-image",
+    "nydus-overlayfs",
+    "nydus-p2p",
+    "nydusctl",
+    "nydusd",
+    "nydusify",
+    "shoal-node",
+];
 
 /// The start of the commit that the nydusd of [`Release::Next`] reports.
 pub(super) const NEXT_COMMIT: &str = "feedfacefeedface";

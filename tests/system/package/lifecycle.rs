@@ -7,6 +7,7 @@ use super::artifacts::{Format, NEXT_COMMIT, PROGRAMS, Release, deliver};
 use super::page::Page;
 use super::testbed::{App, ROOT, Testbed, convert};
 
+pub(super) const TRACES: &str = r"find /etc /usr/{,local/}{bin,lib,share} /var/lib /run -maxdepth 5 \( -name '*nydus*' -o -name '*shoal*' \) | sort";
 const UNITS: &str = "nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,15 +26,20 @@ async fn lifecycle(format: Format) -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
     let (node, page) = (&testbed.nodes[0], Page::read("INSTALL.md")?);
     let (prefix, install, remove, purge) = match format {
-        Format::Deb => {
-            ("/usr", page.block("Install the Debian package", 0)?, "apt-get remove -y shoal", page.block("Remove", 2)?)
-        }
-        Format::Tarball => {
-            ("/usr/local", page.block("Install the tarball", 0)?, "shoal-*/install.sh remove", page.block("Remove", 3)?)
-        }
+        Format::Deb => (
+            "/usr",
+            page.block("Install the Debian package", 0)?,
+            "apt-get remove -y shoal",
+            page.block("Remove only the package", 0)?,
+        ),
+        Format::Tarball => (
+            "/usr/local",
+            page.block("Install the tarball", 0)?,
+            "shoal-*/install.sh remove",
+            page.block("Remove only the package", 1)?,
+        ),
     };
-    let traces = r"find /etc /usr/{,local/}{bin,lib,share} /var/lib /run -maxdepth 5 \( -name '*nydus*' -o -name '*shoal*' \) | sort";
-    let before = node.sh(traces)?;
+    let before = node.sh(TRACES)?;
 
     deliver(format, Release::Current, &testbed.nodes)?;
     let printed = node.sh(install)?;
@@ -81,10 +87,24 @@ async fn lifecycle(format: Format) -> Result<()> {
     app.read_cold().await?;
     app.remove().await?;
 
-    node.sh(page.block("Remove", 1)?)?;
-    node.sh(purge)?;
+    // A purge keeps the state that containerd depends on. After a forced one, `install` clears containerd's records.
+    let forced = match format {
+        Format::Deb => format!("SHOAL_PURGE=--force {purge}"),
+        Format::Tarball => format!("{} --force", purge.trim_end()),
+    };
+    for (purge, keeps) in [(purge, true), (&*forced, false)] {
+        ensure!(node.sh(purge)?.contains("kept the state") == keeps && node.path(ROOT).exists() == keeps);
+        ensure_stopped(node)?;
+        node.sh(install)?;
+        node.sh("shoal-node install")?;
+        let app = App::start(node, 1).await?;
+        app.read_cold().await?;
+        app.remove().await?;
+    }
+
+    node.sh(page.block("Remove", 0)?)?;
     ensure_stopped(node)?;
-    let after = node.sh(traces)?;
+    let after = node.sh(TRACES)?;
     ensure!(after == before, "left behind: {after}");
     Ok(())
 }
@@ -110,12 +130,12 @@ fn ensure_installed(node: &Machine, prefix: &str) -> Result<()> {
     node.until("curl -fsS 127.0.0.1:4003/healthy").map(drop)
 }
 
-fn ensure_stopped(node: &Machine) -> Result<()> {
+pub(super) fn ensure_stopped(node: &Machine) -> Result<()> {
     node.sh("! grep nydus /proc/mounts")?;
     node.until("! pgrep -a nydu").map(drop)
 }
 
-fn ensure_fails(node: &Machine, script: &str, message: &str) -> Result<()> {
+pub(super) fn ensure_fails(node: &Machine, script: &str, message: &str) -> Result<()> {
     let outcome = node.sh(script);
     ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains(message)), "{outcome:?}");
     Ok(())

@@ -21,13 +21,14 @@ async fn manual_commands_work() -> Result<()> {
         node.sh(page.block("Configure containerd", 0)?)?;
     }
     nodes[2].sh(page.block("Install the tarball", 0)?)?;
-    nodes[2].sh(&page.block("Configure containerd", 0)?.replace("/usr/share", "/usr/local/share"))?;
-    on_all(nodes, page.block("Configure containerd", 1)?)?;
+    nodes[2].sh(page.block("Configure containerd", 0)?)?;
+    on_all(nodes, page.block("Check the node", 0)?)?;
     first.sh(page.block("Kubernetes", 0)?)?;
     first.sh("printf '[Service]\\nExecStart=/bin/true\\n' > /etc/systemd/system/k3s.service")?;
     first.sh(page.block("Kubernetes", 1)?)?;
 
     conversion(first).await?;
+    first.sh(page.block("Check the node", 1)?)?;
     nerdctl(first)?;
     cluster(nodes).await?;
 
@@ -42,19 +43,13 @@ async fn manual_commands_work() -> Result<()> {
     app.remove().await?;
     troubleshooting(first)?;
 
-    first.until("ctr -n k8s.io snapshots --snapshotter nydus ls")?;
-    on_all(nodes, "for n in $(ctr ns ls -q); do ctr -n $n images ls -q | xargs -r ctr -n $n images rm --sync; done")?;
-    for node in nodes {
-        node.until(&format!("left=$({}); ! grep -v ^KEY <<<$left", page.block("Remove", 0)?))?;
-    }
-    on_all(nodes, page.block("Remove", 1)?)?;
-    on_all(&nodes[..2], page.block("Remove", 2)?)?;
-    nodes[2].sh(page.block("Remove", 3)?)?;
+    on_all(nodes, page.block("Remove", 0)?)?;
+    on_all(nodes, "test ! -e /etc/nydus; ! command -v nydusd")?;
     let (cri, plain) = (first.cri().await?, format!("{APP}:1"));
     cri.pull(&plain).await?;
     ensure!(cri.run("plain", &plain, &["/bin/true"]).await?.code == 0, "containerd is broken without Shoal");
-    // These need a release build and the network.
-    page.ensure_used_except(&["Build the packages", "Install with Cargo"])
+    // The first two need a release build and the network; `lifecycle` runs the third.
+    page.ensure_used_except(&["Build the packages", "Install with Cargo", "Remove only the package"])
 }
 
 async fn conversion(node: &Machine) -> Result<()> {

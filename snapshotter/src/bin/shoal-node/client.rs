@@ -99,10 +99,12 @@ pub(crate) fn code(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<CallError>().map(|error| error.code)
 }
 
-/// Whether the server, or the snapshotter behind it, is away. In a listing containerd says the latter only in the message.
+/// Whether the server, or the snapshotter behind it, is away. containerd drops the code of a failed listing.
 pub(crate) fn is_unavailable(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<CallError>();
-    failed.is_some_and(|failed| failed.code == Code::Unavailable || failed.message.ends_with(": unavailable"))
+    failed.is_some_and(|failed| {
+        failed.code == Code::Unavailable || failed.call == "Snapshots/List" && failed.code == Code::Unknown
+    })
 }
 
 /// Turns "not found" into `None`.

@@ -77,7 +77,12 @@ impl Document {
         }
         let is_inline = item.as_table().is_none_or(Table::is_dotted);
         let new = if is_inline { new.into_value().map_or_else(|item| item, Item::Value) } else { new };
-        table_of(item, path)?.insert(key, new);
+        let indent = item.as_table().filter(|_| new.is_value() && !is_inline).and_then(indent_of).map(str::to_owned);
+        let table = table_of(item, path)?;
+        table.insert(key, new);
+        if let Some((mut key, indent)) = table.key_mut(key).zip(indent) {
+            key.leaf_decor_mut().set_prefix(indent);
+        }
         Ok(())
     }
 
@@ -128,6 +133,12 @@ impl Document {
 /// Returns the line end that a file uses.
 pub(crate) fn line_end(text: &str) -> &'static str {
     if text.contains("\r\n") { "\r\n" } else { "\n" }
+}
+
+/// Returns the indentation of a table's first value.
+fn indent_of(table: &Table) -> Option<&str> {
+    let (name, _) = table.iter().find(|(_, item)| item.is_value())?;
+    table.key(name)?.leaf_decor().prefix()?.as_str()?.rsplit('\n').next()
 }
 
 fn table_of<'a>(item: &'a mut Item, path: &[&str]) -> Result<&'a mut dyn TableLike> {

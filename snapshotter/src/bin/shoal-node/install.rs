@@ -41,7 +41,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
     // Everything is planned first, so that a file that cannot be edited stops the run before it changes another.
     let changes = containerd.additions(&snapshotter, Stage::Selected)?;
-    let kubelet = if options.kubelet || options.no_kubelet { Kubelet::find()? } else { None };
+    let concerns_kubelet = options.kubelet || options.no_kubelet || journal.is_pending(Reader::Kubelet);
+    let kubelet = if concerns_kubelet { Kubelet::find()? } else { None };
     let (keychain, endpoint) = if options.kubelet {
         let endpoint = kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address)).transpose()?;
         // k3s and others have kubelet built in.
@@ -83,7 +84,10 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
             }
             if !changes.is_empty() {
                 say!("{}{step}", changes.iter().map(Change::diff).collect::<String>());
-                say!("then run this command again, so that the images on the node keep working");
+                say!(
+                    "then run this command again, so that the images on the node keep working; if containerd discards \
+                     unpacked layers, do both for `proxy_plugins` alone first, or no pod starts in between"
+                );
                 ensure!(options.no_containerd, "containerd is not configured yet");
                 is_complete = false;
             }
@@ -93,10 +97,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if options.kubelet {
         enable_keychain(&mut journal, keychain.as_slice(), &snapshotter).await?;
     }
-    if options.kubelet || options.no_kubelet {
-        kubelet::apply(kubelet.as_ref(), &mut journal, &endpoint).await?;
-    }
-    if options.no_kubelet {
+    kubelet::apply(kubelet.as_ref(), &mut journal, &endpoint).await?;
+    if !options.kubelet {
         reconfigure(&mut journal, keychain.as_slice(), false, &snapshotter).await?;
     }
     if is_complete {

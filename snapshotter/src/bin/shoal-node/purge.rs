@@ -66,9 +66,11 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
         }
     }
     let daemons = || {
-        let serves_root = |pair: &[String]| pair[0] == "--apisock" && Path::new(&pair[1]).starts_with(root);
+        let is_daemon = |name: String| ["nydusd", "nydus-holder"].contains(&name.trim());
+        let serves_root = |args: Vec<String>| args.iter().any(|arg| Path::new(arg).starts_with(root.join("socket")));
         let mut all = service::processes()?;
-        all.retain(|pid| service::arguments(*pid).is_ok_and(|args| args.windows(2).any(serves_root)));
+        all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(is_daemon));
+        all.retain(|pid| service::arguments(*pid).is_ok_and(serves_root));
         anyhow::Ok(all)
     };
     let are_gone = async || daemons()?.is_empty().then_some(()).context("nydusd does not exit");

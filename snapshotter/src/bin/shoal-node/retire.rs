@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_registry::text;
@@ -24,6 +24,8 @@ const UNIT: &str = "shoal-retire.service";
 const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
 const DOCKER_CONFIG: &str = "/etc/docker/daemon.json";
 const POLL: Duration = Duration::from_secs(2);
+/// How long kubelet gets to finish with containers that have just ended, before containerd is restarted under it.
+const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -56,7 +58,11 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         say!("Shoal is not installed");
         return Ok(());
     }
-    ensure!(service::has_systemd(), "systemd is not running: undo the installation by hand, as INSTALL.md describes");
+    ensure!(
+        service::has_systemd(),
+        "retire needs systemd: remove the snapshotter's containers and images, take it out of containerd's and kubelet's \
+         configuration, and purge the package"
+    );
     for path in &options.remove {
         let is_plain = path.is_absolute() && path.components().all(|part| part.as_os_str() != "..");
         ensure!(
@@ -182,9 +188,17 @@ async fn remove_stranded(containerd: &Containerd) -> Result<()> {
     Ok(())
 }
 
+/// What the second phase remembers between its looks at containerd.
+#[derive(Debug, Default)]
+struct Watch {
+    has_removed_images: bool,
+    /// When a container was last seen alive.
+    last_use: Option<Instant>,
+}
+
 /// The second phase.
 async fn finish(node: &Node) -> Result<()> {
-    let (mut reported, mut found, mut is_first) = (String::new(), None, true);
+    let (mut reported, mut found, mut watch) = (String::new(), None, Watch::default());
     loop {
         let lock = Lock::take()?;
         if !is_under_way() {
@@ -199,7 +213,7 @@ async fn finish(node: &Node) -> Result<()> {
                     (Containerd::find(node).await?, node.snapshotter()?)
                 }
             };
-            if let Some(reason) = unregister(&containerd, &snapshotter, &mut journal, &mut is_first).await? {
+            if let Some(reason) = unregister(&containerd, &snapshotter, &mut journal, &mut watch).await? {
                 if reason != reported {
                     say!("waiting for {reason}");
                 }
@@ -221,7 +235,7 @@ async fn unregister(
     containerd: &Containerd,
     snapshotter: &Config,
     journal: &mut Journal,
-    is_first: &mut bool,
+    watch: &mut Watch,
 ) -> Result<Option<String>> {
     let client = containerd.client();
     let mut ended = Vec::new();
@@ -230,8 +244,9 @@ async fn unregister(
             return Ok(Some("CRI to use another snapshotter".to_owned()));
         }
         // Also here, because the operator may be the one who has switched CRI.
-        if std::mem::take(is_first) {
+        if !watch.has_removed_images {
             remove_stranded(containerd).await?;
+            watch.has_removed_images = true;
         }
         let ended_in_cri = if containerd.has_cri().await? { client.ended_in_cri().await? } else { HashSet::new() };
         let mut living = Vec::new();
@@ -248,7 +263,13 @@ async fn unregister(
                 }
             }
         }
+        if !living.is_empty() {
+            watch.last_use = Some(Instant::now());
+        }
         anyhow::Ok(match living.first() {
+            None if !ended.is_empty() && watch.last_use.is_some_and(|last| last.elapsed() < GRACE) => {
+                Some("kubelet to clean up".to_owned())
+            }
             Some(first) => Some(format!("{} containers on the snapshotter, such as {first}", living.len())),
             None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
         })
