@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
 use nydus_tests::process::run;
@@ -30,6 +30,14 @@ systemctl daemon-reload; systemctl restart containerd kubelet"#;
 #[ignore = "builds a package and boots a machine: make test-all"]
 async fn node_returns_to_its_first_state() -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let log = || {
+        testbed.nodes[0]
+            .sh("journalctl -u shoal-retire -u init.scope -n 25; journalctl -u containerd | grep -A12 panic || true")
+    };
+    install_and_retire(&testbed).await.with_context(|| log().unwrap_or_default())
+}
+
+async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     let (node, plain) = (&testbed.nodes[0], format!("{APP}:1"));
     if let Some(directory) = custom_binaries().last().and_then(|containerd| containerd.parent()) {
         run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;

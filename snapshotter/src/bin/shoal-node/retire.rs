@@ -189,16 +189,17 @@ async fn remove_stranded(containerd: &Containerd) -> Result<()> {
 }
 
 /// What the second phase remembers between its looks at containerd.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Watch {
     has_removed_images: bool,
-    /// When a container was last seen alive.
-    last_use: Option<Instant>,
+    /// When a container was last seen alive, or the watch began.
+    last_use: Instant,
 }
 
 /// The second phase.
 async fn finish(node: &Node) -> Result<()> {
-    let (mut reported, mut found, mut watch) = (String::new(), None, Watch::default());
+    let (mut reported, mut found) = (String::new(), None);
+    let mut watch = Watch { has_removed_images: false, last_use: Instant::now() };
     loop {
         let lock = Lock::take()?;
         if !is_under_way() {
@@ -264,12 +265,10 @@ async fn unregister(
             }
         }
         if !living.is_empty() {
-            watch.last_use = Some(Instant::now());
+            watch.last_use = Instant::now();
         }
         anyhow::Ok(match living.first() {
-            None if !ended.is_empty() && watch.last_use.is_some_and(|last| last.elapsed() < GRACE) => {
-                Some("kubelet to clean up".to_owned())
-            }
+            None if !ended.is_empty() && watch.last_use.elapsed() < GRACE => Some("kubelet to clean up".to_owned()),
             Some(first) => Some(format!("{} containers on the snapshotter, such as {first}", living.len())),
             None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
         })
