@@ -81,7 +81,8 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
 
     node.sh("shoal-node retire; shoal-node install --kubelet; test ! -e /etc/systemd/system/shoal-retire.service")?;
     kill_at(node, "retire", "changed")?;
-    node.until("journalctl -u shoal-retire | grep 'waiting for 2 containers'")?;
+    let this_run = "_SYSTEMD_INVOCATION_ID=$(systemctl show --value -p InvocationID shoal-retire)";
+    node.until(&format!("journalctl {this_run} | grep 'waiting for 2 containers'"))?;
     ensure_fails(node, "shoal-node doctor", "being removed")?;
     node.sh(
         "! ctr -n k8s.io images ls -q | grep nydus; systemctl is-enabled shoal-retire; systemctl restart shoal-retire",

@@ -297,12 +297,16 @@ async fn remove_snapshots(client: &Client, is_registered: bool) -> Result<()> {
         client.label(digest, &label, "").await?;
     }
     client.unlease(NYDUS, |_| false).await?;
-    if is_registered {
-        let mut parents = client.snapshots(NYDUS).await?;
-        while let Some(leaf) = parents.keys().find(|name| !parents.values().any(|parent| parent == *name)).cloned() {
-            client.remove_snapshot(NYDUS, &leaf).await?;
-            parents.remove(&leaf);
+    // The collector goes first: containerd refuses to remove a snapshot whose children it has collected.
+    loop {
+        client.lease().await?.release().await?;
+        let left = if is_registered { client.snapshots(NYDUS).await? } else { Default::default() };
+        if left.is_empty() {
+            return Ok(());
+        }
+        // A client has marked these as roots.
+        for leaf in left.keys().filter(|name| !left.values().any(|parent| parent == *name)) {
+            client.remove_snapshot(NYDUS, leaf).await.with_context(|| format!("removing the snapshot {leaf}"))?;
         }
     }
-    client.lease().await?.release().await
 }
