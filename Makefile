@@ -1,18 +1,19 @@
 # `make demo` and `make test` need only Rust and root on Debian 12: they install the rest.
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p
+PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p shoal-node
 PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
 # Programs written against these crates at this commit must keep compiling.
 RELEASED := d2a6b1c
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup build portable deb dist demo test test-all soak bench check clean
+.PHONY: help setup build portable deb dist image demo test test-k8s test-all soak bench check clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
+	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
@@ -20,6 +21,7 @@ help:
 	@echo 'make build     release binaries in $(TARGET)/release'
 	@echo 'make deb       Debian package in $(TARGET)/dist'
 	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
+	@echo 'make image     container image for the Helm chart, in $(TARGET)/dist; IMAGE=REGISTRY/shoal:TAG pushes it'
 
 setup:
 	@tests/setup.sh
@@ -36,6 +38,9 @@ deb: portable
 dist: portable
 	systemd/package/tarball.sh $(PORTABLE) $(TARGET)/dist
 
+image: portable
+	systemd/package/image.sh $(PORTABLE) $(TARGET)/dist $(IMAGE)
+
 demo:
 	@echo 'demo: installs the Debian packages that are missing, builds five programs (on two cores some ten minutes the first time),'
 	@echo 'demo: makes an image, converts it and runs it on six nodes of this machine (three minutes), and prints what came from where'
@@ -48,11 +53,15 @@ demo:
 test: export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 test: export PROPTEST_RNG_SEED ?= 1
 # A panic names its line all the same, and a tenth of the compile time is saved.
-test test-all: export CARGO_PROFILE_DEV_DEBUG ?= false
+test test-k8s test-all: export CARGO_PROFILE_DEV_DEBUG ?= false
 test: setup
 	cargo fmt --all -- --check
 	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/lint.sh' cargo test --workspace --locked --tests
 	tests/alone.sh
+
+# Scenes and variables: see the top of the script.
+test-k8s: setup
+	tests/k8s/run.sh $(SCENES)
 
 # Steps and logs: see the top of the script.
 test-all: setup

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs all tests, including the slow ones, with more seeds, images and faults. Takes under two hours on two cores.
+# Runs all tests, including the slow ones, with more seeds, images and faults, and the chart on Kubernetes. Takes about two hours on two cores.
 #
 # ALL_LOGS (default: a new directory below /tmp) receives the log and summary.txt.
 set -euo pipefail
@@ -17,6 +17,7 @@ export SHOAL_RELEASED=$released/debug/nydusd
 outcome=green
 RUSTC_WORKSPACE_WRAPPER="$PWD/tests/lint.sh" SHOAL_ALL=1 \
   cargo test --workspace --locked --tests --no-fail-fast -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED
+tests/k8s/run.sh 2>&1 | tee "$logs/k8s.log" || outcome=RED
 
 {
   echo "commit   $(git rev-parse HEAD)$([ -z "$(git status --porcelain)" ] || echo ', with changes that are not committed')"
@@ -27,6 +28,7 @@ RUSTC_WORKSPACE_WRAPPER="$PWD/tests/lint.sh" SHOAL_ALL=1 \
     /^test result:/ { printf "%-24s %4d passed %3d failed %3d ignored %8s\n", program, $4, $6, $8, $NF }
   ' "$logs/tests.log"
   grep -E '^test .* FAILED$' "$logs/tests.log" || true
+  grep '^scene ' "$logs/k8s.log" || echo "no scene of Kubernetes ran: see $logs/k8s.log"
   echo
   echo "all tests: $outcome, log in $logs/tests.log"
 } | tee "$logs/summary.txt"

@@ -1,5 +1,6 @@
 //! System tests against the real kernel, containerd and registries. They are one binary, because they share most of their code.
 
+mod chart;
 mod cluster;
 mod convert;
 mod faults;

@@ -1,0 +1,122 @@
+{{/* The configuration of the programs, as YAML. `shoal-node pod` turns it into their files. */}}
+
+{{/* The mirror's registries by name. An entry of `registries` replaces an implied one. */}}
+{{- define "shoal.registries" }}
+{{- $all := dict "docker.io" (dict "url" "https://registry-1.docker.io") }}
+{{- $hub := list "docker.io" "index.docker.io" "registry-1.docker.io" "registry.hub.docker.com" }}
+{{- $implied := .Values.publicRegistries | default list }}
+{{- with regexFind "^[^/]*[.:][^/]*/" .Values.image }}{{ $implied = append $implied (trimSuffix "/" . | lower) }}{{ end }}
+{{- range $implied }}
+  {{- if not (has . $hub) }}{{ $_ := set $all . (dict "url" (printf "https://%s" .)) }}{{ end }}
+{{- end }}
+{{- range .Values.registries }}
+  {{- $name := ternary "docker.io" .name (has .name $hub) }}
+  {{- $url := ternary "registry-1.docker.io" .name (has .name $hub) | printf "https://%s" }}
+  {{- $_ := set $all $name (merge (dict) . (dict "url" $url)) }}
+{{- end }}
+{{- toYaml $all }}
+{{- end }}
+
+{{- define "shoal.authorities" }}
+{{- range .Values.registries }}{{ with .ca }}{{ trim . }}{{ "\n" }}{{ end }}{{ end }}
+{{- end }}
+
+{{- define "shoal.mirrorConfig" -}}
+data_dir: {{ include "shoal.mirrorDirectory" . }}/data
+quota: {{ toJson .Values.cache.mirrorQuota }}
+keep_free: {{ quote .Values.cache.keepFree }}
+metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:4002
+swarm:
+  cluster_key_file: /etc/shoal-key/cluster.key
+  seeds: [{{ include "shoal.name" . }}-mirror.{{ .Release.Namespace }}.svc]
+registry:
+{{- range $name, $registry := include "shoal.registries" . | fromYaml }}
+  - name: {{ quote $name }}
+    url: {{ quote $registry.url }}
+    skip_verify: {{ $registry.skipVerify | default false }}
+    ca_files: [{{ if $registry.ca }}/etc/shoal/registry-ca.crt{{ end }}]
+{{- end }}
+{{- end }}
+
+{{- define "shoal.snapshotterConfig" -}}
+version: 1
+daemon: {nydusd_config: /etc/nydus/config.json}
+log: {log_to_stdout: true}
+system: {enable: true}
+{{- if include "shoal.metrics" . }}
+metrics: {address: ":9110"}
+{{- end }}
+{{- with .Values.cache.directory }}
+cache_manager: {cache_dir: {{ printf "%s/shoal-nydusd" . | clean | quote }}}
+{{- end }}
+remote:
+  auth:
+    enable_cri_keychain: {{ .Values.snapshotter.kubeletEndpoint }}
+    {{- with .Values.containerd.socket }}
+    image_service_address: {{ quote . }}
+    {{- end }}
+    {{- if include "shoal.watchSecrets" . }}
+    enable_kubeconfig_keychain: true
+    {{- end }}
+    {{- if or (include "shoal.watchSecrets" .) (include "shoal.events" .) }}
+    kubeconfig_path: /var/lib/shoal-chart/kubeconfig
+    {{- end }}
+{{- if include "shoal.events" . }}
+kubernetes: {events: true}
+{{- end }}
+{{- end }}
+
+{{- define "shoal.nydusdConfig" -}}
+device:
+  backend:
+    type: registry
+    config:
+      scheme: https
+      mirrors: [{host: "http://127.0.0.1:4001", ping_url: "http://127.0.0.1:4003/healthy"}]
+      {{- if include "shoal.authorities" . }}
+      ca_cert_files: [/etc/nydus/registry-ca.crt]
+      {{- end }}
+  cache:
+    type: blobcache
+    config:
+      keep_free: {{ quote .Values.cache.keepFree }}
+      {{- if ne (toString .Values.cache.nydusdQuota) "" }}
+      quota: {{ toJson .Values.cache.nydusdQuota }}
+      {{- end }}
+enable_xattr: true
+fs_prefetch: {enable: true, threads_count: 10, merging_size: 131072, prefetch_all: false}
+{{- end }}
+
+{{/* The installer's settings. */}}
+{{- define "shoal.nodeConfig" -}}
+{{- $registries := include "shoal.registries" . | fromYaml -}}
+containerd:
+  configure: {{ .Values.containerd.configure }}
+  socket: {{ .Values.containerd.socket | default nil | toJson }}
+taint: {{ .Values.startupTaint | default nil | toJson }}
+mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
+{{- $pulls := dict }}
+{{- if and .Values.containerd.configure (or .Values.mirror.plainImages (not .Values.snapshotter.enabled)) }}
+  {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name $registry.url }}{{ end }}
+{{- end }}
+mirroredPulls: {{ toJson $pulls }}
+{{- if .Values.snapshotter.enabled }}
+snapshotter:
+  kubelet: {{ .Values.snapshotter.kubeletEndpoint }}
+  apiAccess: {{ or (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
+  {{- with .Values.cache.directory }}
+  cacheDirectory: {{ printf "%s/shoal-nydusd" . | clean }}
+  {{- end }}
+  files:
+    config.toml: {{ mergeOverwrite (include "shoal.snapshotterConfig" . | fromYaml) .Values.snapshotter.config | toJson }}
+    config.json: {{ mergeOverwrite (include "shoal.nydusdConfig" . | fromYaml) .Values.snapshotter.nydusdConfig | toJson }}
+    registry-ca.crt: {{ include "shoal.authorities" . | toJson }}
+    # Only what `nydusctl cache` and `shoal-node doctor` need to know of the mirror's pod.
+    nydus-p2p.toml:
+      data_dir: {{ include "shoal.mirrorDirectory" . }}/data
+      registry:
+      {{- range $name, $registry := $registries }}
+        - {name: {{ quote $name }}, url: {{ quote $registry.url }}}
+      {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,72 @@
+{{- define "shoal.name" -}}
+{{ ternary .Release.Name (printf "%s-shoal" .Release.Name) (contains "shoal" .Release.Name) | trunc 50 | trimSuffix "-" }}
+{{- end }}
+
+{{/* The next three take a list: the root, and the component. */}}
+{{- define "shoal.selector" -}}
+app.kubernetes.io/name: shoal
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{- define "shoal.labels" -}}
+{{ include "shoal.selector" . }}
+app.kubernetes.io/version: {{ (first .).Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
+{{- end }}
+
+{{- define "shoal.metadata" -}}
+name: {{ include "shoal.name" (first .) }}-{{ last . }}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels: {{- include "shoal.labels" . | nindent 2 }}
+{{- end }}
+
+{{- define "shoal.image" -}}
+image: {{ required "name Shoal's image: --set image=REGISTRY/shoal:TAG (`make image IMAGE=...` pushes it)" .Values.image | quote }}
+imagePullPolicy: {{ .Values.imagePullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Where all pods of the chart run. The node's network works before the CNI plugin does. */}}
+{{- define "shoal.placement" -}}
+{{- $tolerations := .Values.tolerations | default list }}
+{{- with .Values.startupTaint }}{{ $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}{{ end -}}
+hostNetwork: true
+enableServiceLinks: false
+priorityClassName: {{ .Values.priorityClassName | quote }}
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ merge (dict) (.Values.nodeSelector | default dict) (dict "kubernetes.io/os" "linux") | toJson }}
+affinity: {{ toJson .Values.affinity }}
+tolerations: {{ toJson $tolerations }}
+{{- end }}
+
+{{/* A hook runs on any one of these nodes. To tolerate every taint would admit one that is down. */}}
+{{- define "shoal.hookPlacement" -}}
+{{- $placement := include "shoal.placement" . | fromYaml }}
+{{- $tolerations := list (dict "key" "node.kubernetes.io/unschedulable" "operator" "Exists") }}
+{{- range $placement.tolerations }}{{ if .key }}{{ $tolerations = append $tolerations . }}{{ end }}{{ end }}
+{{- range list "node-role.kubernetes.io/control-plane" "CriticalAddonsOnly" }}
+  {{- $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}
+{{- end }}
+{{- set $placement "tolerations" $tolerations | toYaml }}
+serviceAccountName: {{ include "shoal.name" . }}-hooks
+restartPolicy: Never
+{{- end }}
+
+{{- define "shoal.unprivileged" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* These three are empty for false. */}}
+{{- define "shoal.metrics" }}{{ if or .Values.metrics.enabled .Values.metrics.podMonitor }}true{{ end }}{{ end }}
+{{- define "shoal.watchSecrets" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.watchSecrets }}true{{ end }}{{ end }}
+{{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}
+
+{{- define "shoal.mirrorDirectory" }}{{ printf "%s/shoal-mirror" (.Values.cache.directory | default "/var/lib") | clean }}{{ end }}

@@ -1,0 +1,52 @@
+{{- $name := printf "%s-node" (include "shoal.name" .) }}
+{{- $config := include "shoal.nodeConfig" . | fromYaml | toPrettyJson }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "shoal.metadata" (list . "node") | nindent 2 }}
+data:
+  node.json: | {{- $config | nindent 4 }}
+---
+# Puts the snapshotter and nydusd on the node as services. In a pod they would take the files of all containers with them.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "shoal.metadata" (list . "node") | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "shoal.selector" (list . "node") | nindent 6 }}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: {{ toJson .Values.maxUnavailable }}}
+  template:
+    metadata:
+      labels: {{- include "shoal.labels" (list . "node") | nindent 8 }}
+      annotations:
+        checksum/config: {{ sha256sum $config }}
+    spec:
+      {{- include "shoal.placement" . | nindent 6 }}
+      hostPID: true
+      serviceAccountName: {{ $name }}
+      automountServiceAccountToken: {{ or .Values.startupTaint (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
+      containers:
+        - name: installer
+          {{- include "shoal.image" . | nindent 10 }}
+          command: [shoal-node, pod, installer]
+          env:
+            - {name: SHOAL_STATE, value: {{ .Values.state }}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          {{- if and .Values.snapshotter.enabled (include "shoal.metrics" .) }}
+          # The snapshotter's, on the node's network.
+          ports:
+            - {name: metrics, containerPort: 9110}
+          {{- end }}
+          securityContext: {privileged: true, runAsUser: 0}
+          readinessProbe:
+            exec: {command: [shoal-node, pod, ready]}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.installer.resources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/shoal, readOnly: true}
+            - {name: run, mountPath: /run/shoal}
+      volumes:
+        - {name: config, configMap: {name: {{ $name }}}}
+        - {name: run, emptyDir: {medium: Memory}}

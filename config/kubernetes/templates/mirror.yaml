@@ -1,0 +1,123 @@
+{{- if eq .Values.state "present" }}
+{{- $name := printf "%s-mirror" (include "shoal.name" .) }}
+{{- $directory := include "shoal.mirrorDirectory" . }}
+{{- $config := mergeOverwrite (include "shoal.mirrorConfig" . | fromYaml) .Values.mirror.config | toPrettyJson }}
+{{- if not .Values.mirror.existingSecret }}
+apiVersion: v1
+kind: Secret
+metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
+data:
+  cluster.key: {{ lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
+---
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
+data:
+  mirror.json: | {{- $config | nindent 4 }}
+  registry-ca.crt: {{ include "shoal.authorities" . | toJson }}
+---
+# The mirrors find each other by this name.
+apiVersion: v1
+kind: Service
+metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "shoal.selector" (list . "mirror") | nindent 4 }}
+  ports:
+    - {name: peers, port: 4011}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "shoal.selector" (list . "mirror") | nindent 6 }}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: {{ toJson .Values.maxUnavailable }}}
+  template:
+    metadata:
+      labels: {{- include "shoal.labels" (list . "mirror") | nindent 8 }}
+      annotations:
+        checksum/config: {{ print $config (include "shoal.authorities" .) | sha256sum }}
+        kubectl.kubernetes.io/default-container: mirror
+    spec:
+      {{- include "shoal.placement" . | nindent 6 }}
+      dnsPolicy: ClusterFirstWithHostNet
+      serviceAccountName: {{ $name }}
+      automountServiceAccountToken: false
+      securityContext: {fsGroup: 65532}
+      initContainers:
+        - name: configure
+          {{- include "shoal.image" . | nindent 10 }}
+          {{- include "shoal.unprivileged" . | nindent 10 }}
+          command: [shoal-node, pod, mirror, --output=/run/shoal/nydus-p2p.toml]
+          {{- with .Values.mirror.zoneLabel }}
+          args: [--zone-label={{ . }}]
+          {{- end }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          resources: {{ toJson .Values.mirror.resources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/shoal, readOnly: true}
+            - {name: run, mountPath: /run/shoal}
+            - {name: cache, mountPath: {{ $directory }}, readOnly: true}
+            {{- if .Values.mirror.zoneLabel }}
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- end }}
+      containers:
+        - name: mirror
+          {{- include "shoal.image" . | nindent 10 }}
+          {{- include "shoal.unprivileged" . | nindent 10 }}
+          command: [nydus-p2p, --config=/run/shoal/nydus-p2p.toml]
+          env:
+            # The node's CAs, and the image's.
+            - {name: SSL_CERT_FILE, value: {{ $directory }}/node-ca.crt}
+            - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
+            {{- range .Values.mirror.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: peers, containerPort: 4011}
+            - {name: gossip, containerPort: 4012}
+            {{- if include "shoal.metrics" . }}
+            - {name: metrics, containerPort: 4002}
+            {{- end }}
+          # A large cache takes a while to open.
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 300
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources: {{ toJson .Values.mirror.resources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/shoal, readOnly: true}
+            - {name: key, mountPath: /etc/shoal-key, readOnly: true}
+            - {name: run, mountPath: /run/shoal, readOnly: true}
+            - {name: cache, mountPath: {{ $directory }}}
+      volumes:
+        - {name: config, configMap: {name: {{ $name }}}}
+        # Mode 0440: the mirror refuses a key that everybody can read.
+        - {name: key, secret: {secretName: {{ .Values.mirror.existingSecret | default $name | quote }}, defaultMode: 288}}
+        - {name: run, emptyDir: {medium: Memory}}
+        - {name: cache, hostPath: {path: {{ $directory }}, type: DirectoryOrCreate}}
+        {{- if .Values.mirror.zoneLabel }}
+        # For the init container only: the mirror itself has no access to the API.
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,50 @@
+{{- $name := include "shoal.name" . }}
+{{- range list "node" "mirror" "hooks" }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "shoal.metadata" (list $ .) | nindent 2 }}
+{{- end }}
+
+{{- /* Each grant has an account, rules, and a namespace unless it is for the whole cluster. */}}
+{{- define "shoal.grants" }}
+{{- $name := include "shoal.name" . }}
+hooks:
+  account: hooks
+  namespace: {{ quote .Release.Namespace }}
+  rules:
+    - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-node], verbs: [get, patch]}
+    - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-mirror], verbs: [get, delete]}
+    - {apiGroups: [""], resources: [pods], resourceNames: [{{ $name }}-test], verbs: [delete]}
+    - {apiGroups: [""], resources: [pods], verbs: [list]}
+{{- if .Values.startupTaint }}
+taint: {account: node, rules: [{apiGroups: [""], resources: [nodes], verbs: [get, patch]}]}
+{{- end }}
+{{- if include "shoal.watchSecrets" . }}
+secrets: {account: node, rules: [{apiGroups: [""], resources: [secrets], verbs: [list, watch]}]}
+{{- end }}
+{{- if include "shoal.events" . }}
+events: {account: node, namespace: default, rules: [{apiGroups: [""], resources: [events], verbs: [create]}]}
+{{- end }}
+{{- if .Values.mirror.zoneLabel }}
+zone: {account: mirror, rules: [{apiGroups: [""], resources: [nodes], verbs: [get]}]}
+{{- end }}
+{{- end }}
+
+{{- range $purpose, $grant := include "shoal.grants" . | fromYaml }}
+{{- $kind := empty $grant.namespace | ternary "ClusterRole" "Role" }}
+{{- $metadata := dict "name" (printf "%s-%s" $name $purpose) "labels" (include "shoal.labels" (list $ $grant.account) | fromYaml) }}
+{{- with $grant.namespace }}{{ $_ := set $metadata "namespace" . }}{{ end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}
+metadata: {{- toYaml $metadata | nindent 2 }}
+rules: {{- toYaml $grant.rules | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata: {{- toYaml $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $metadata.name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}-{{ $grant.account }}, namespace: {{ quote $.Release.Namespace }}}
+{{- end }}

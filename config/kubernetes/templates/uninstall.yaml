@@ -1,0 +1,23 @@
+# Makes every node retire before Helm deletes the installers.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "shoal.metadata" (list . "uninstall") | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 3600
+  template:
+    metadata:
+      labels: {{- include "shoal.labels" (list . "uninstall") | nindent 8 }}
+    spec:
+      {{- /* Any node will do, also if the selector matches none. */}}
+      {{- $placement := omit (include "shoal.hookPlacement" . | fromYaml) "affinity" }}
+      {{- set $placement "nodeSelector" (pick $placement.nodeSelector "kubernetes.io/os" "kubernetes.io/arch") | toYaml | nindent 6 }}
+      containers:
+        - name: uninstall
+          {{- include "shoal.image" . | nindent 10 }}
+          {{- include "shoal.unprivileged" . | nindent 10 }}
+          command: [shoal-node, pod, uninstall, {{ include "shoal.name" . }}, --timeout={{ int .Values.hookTimeout }}]

@@ -1,0 +1,82 @@
+# docs/KUBERNETES.md explains these values.
+
+# Required: what `make image` has pushed. It must be a plain image, not a converted one.
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# "absent" makes every node retire, for tools that do not run Helm's pre-delete hook.
+state: present
+
+# Registries that the mirror serves, besides Docker Hub, the registry of `image` and `publicRegistries`.
+registries: []
+#  - name: registry.example.com:5000       # as in the names of images
+#    url: http://registry.example.com:5000 # default: https:// and the name
+#    ca: |                                 # PEM, if the nodes' systems do not trust it
+#    skipVerify: false
+publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
+
+cache:
+  # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
+  directory: ""
+  # The share of the file system that both caches leave free.
+  keepFree: 20%
+  mirrorQuota: 20GiB
+  # Empty: no limit but keepFree.
+  nydusdQuota: ""
+
+containerd:
+  # false: never edit containerd's files or restart it. The installer's log has the changes to make.
+  configure: true
+  # Empty: that of containerd.service, or else of the running containerd.
+  socket: ""
+
+snapshotter:
+  # false: only the mirror runs, and containerd pulls plain images through it.
+  enabled: true
+  # Make the snapshotter kubelet's image endpoint, so that it learns pull secrets and reports true sizes.
+  kubeletEndpoint: true
+  # Learn a changed pull secret without a pull. Every node may then read all Secrets of the cluster.
+  watchSecrets: false
+  # Report reads that fail for good as Events of the Node.
+  events: false
+  # Merged into config.toml, and into nydusd's template.
+  config: {}
+  nydusdConfig: {}
+
+installer:
+  resources:
+    requests: {cpu: 5m, memory: 16Mi}
+
+mirror:
+  # Send containerd's own pulls through the mirror too. Always on without the snapshotter.
+  plainImages: false
+  # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
+  existingSecret: ""
+  # The node label that names the zone, such as topology.kubernetes.io/zone.
+  zoneLabel: ""
+  # Merged into nydus-p2p.toml.
+  config: {}
+  env: []
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
+# The key of a taint that the installer lifts when its node is ready.
+startupTaint: ""
+nodeSelector: {}
+affinity: {}
+tolerations:
+  - operator: Exists
+priorityClassName: system-node-critical
+# Nodes that an upgrade changes at a time.
+maxUnavailable: 10%
+# Seconds that `helm uninstall` and `helm test` wait for the nodes. Helm's own --timeout must be longer.
+hookTimeout: 240
+
+metrics:
+  # Serve metrics on each node's address: the mirror's on port 4002, the snapshotter's on 9110. podMonitor implies it.
+  enabled: false
+  # Objects for the Prometheus operator, and the labels by which it selects them.
+  podMonitor: false
+  prometheusRule: false
+  labels: {}

@@ -1,0 +1,68 @@
+//! What the pods of the Helm chart run.
+
+mod api;
+mod files;
+mod hooks;
+mod host;
+mod installer;
+mod mirror;
+mod package;
+mod pulls;
+mod settings;
+
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use clap::Subcommand;
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::settings::{Settings, State};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Bring the pod's node into a state, and stay
+    Installer {
+        #[arg(long, env = "NODE_NAME")]
+        node: String,
+        #[arg(long, env = "SHOAL_STATE")]
+        state: State,
+    },
+    /// Succeed if the installer of this pod is ready
+    Ready,
+    /// Write the mirror's configuration, once the installer has made its directory
+    Mirror(mirror::Options),
+    /// Run `doctor` on the pod's node
+    Doctor { image: Option<String> },
+    /// Make all nodes retire, and wait for them
+    Uninstall(hooks::Release),
+    /// Check the DaemonSets, the cluster of mirrors, and the pod's node
+    Test(hooks::Release),
+    /// Retire a node that the chart no longer reaches; run on the node itself
+    Leave {
+        /// containerd's configuration was not the chart's to edit
+        #[arg(long)]
+        no_containerd: bool,
+    },
+}
+
+pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result<()> {
+    let work = async {
+        match command {
+            Command::Installer { node, state } => installer::run(Settings::load()?, &node, state).await,
+            Command::Ready => installer::ready(),
+            Command::Mirror(options) => mirror::configure(&options).await,
+            Command::Doctor { image } => installer::doctor(&Settings::load()?, image).await,
+            Command::Uninstall(release) => hooks::uninstall(&release).await,
+            Command::Test(release) => hooks::test(&release, &Settings::load()?).await,
+            Command::Leave { no_containerd } => {
+                installer::leave(&settings::Containerd { configure: !no_containerd, socket: containerd })
+            }
+        }
+    };
+    // The first process of a container has no default action for signals.
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = work => result,
+        _ = terminate.recv() => bail!("stopped by SIGTERM"),
+    }
+}

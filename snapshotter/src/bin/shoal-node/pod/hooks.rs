@@ -1,0 +1,122 @@
+//! The chart's hooks: before `helm uninstall`, and for `helm test`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::{Api, Client};
+use nydus_registry::text;
+use serde_json::json;
+
+use super::settings::Settings;
+use super::{api, installer, mirror};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(crate) struct Release {
+    /// What the names of the release's objects begin with
+    name: String,
+    /// Seconds to wait for the nodes
+    #[arg(long)]
+    timeout: u32,
+}
+
+impl Release {
+    fn object(&self, component: &str) -> String {
+        format!("{}-{component}", self.name)
+    }
+
+    /// Repeats `attempt` until it succeeds, and prints each new reason why it has not.
+    async fn until<T>(&self, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let (started, mut reported) = (Instant::now(), String::new());
+        loop {
+            match attempt().await {
+                Err(error) if started.elapsed().as_secs() < self.timeout.into() => {
+                    let reason = text::report(&*error);
+                    if reason != reported {
+                        say!("{reason}");
+                        reported = reason;
+                    }
+                }
+                result => return result,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
+pub(super) async fn uninstall(release: &Release) -> Result<()> {
+    let (client, installers) = (api::client()?, release.object("node"));
+    let (sets, pods) = (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
+    let container = json!({"name": "installer", "env": [{"name": "SHOAL_STATE", "value": "absent"}]});
+    // All at once, so that a node that is down holds up no other.
+    let patch = Patch::Strategic(json!({"spec": {
+        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
+        "template": {"spec": {"containers": [container]}},
+    }}));
+    let start = async || {
+        let now = DeleteParams::background();
+        unless_missing(sets.delete(&release.object("mirror"), &now).await).context("deleting the mirrors")?;
+        // Helm leaves the pod of a test.
+        unless_missing(pods.delete(&release.object("test"), &now).await).context("deleting the test's pod")?;
+        unless_missing(sets.patch(&installers, &PatchParams::default(), &patch).await).context("changing the installers")
+    };
+    if release.until(start).await?.is_some() {
+        release.until(async || rolled_out(&client, &installers).await).await.context(
+            "not every node has retired; mend or delete those nodes and uninstall again, or skip them with --no-hooks",
+        )?;
+    }
+    say!("all nodes have retired");
+    Ok(())
+}
+
+pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {
+    let client = api::client()?;
+    let check = async || {
+        rolled_out(&client, &release.object("node")).await?;
+        let (nodes, members) = (rolled_out(&client, &release.object("mirror")).await?, mirror::members().await?);
+        ensure!(
+            members >= nodes,
+            "this node's mirror knows {members} of {nodes} mirrors: open 4011/TCP, 4011/UDP and 4012/TCP between the \
+             nodes, and see the mirror's log"
+        );
+        Ok(nodes)
+    };
+    say!("{} nodes are ready, and their mirrors are one cluster", release.until(check).await?);
+    if settings.snapshotter.is_some() { installer::doctor(settings, None).await } else { Ok(()) }
+}
+
+fn unless_missing<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the number of a DaemonSet's nodes if each has a ready pod of the current template.
+async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
+    let set = Api::<DaemonSet>::default_namespaced(client.clone()).get(name).await;
+    let set = set.with_context(|| format!("reading DaemonSet {name}"))?;
+    let status = set.status.unwrap_or_default();
+    let (wanted, updated) = (status.desired_number_scheduled, status.updated_number_scheduled.unwrap_or(0));
+    ensure!(status.observed_generation >= set.metadata.generation, "{name} has not begun its rollout");
+    if updated == wanted && status.number_ready == wanted {
+        return Ok(wanted);
+    }
+    let labels = set.spec.and_then(|spec| spec.selector.match_labels).unwrap_or_default();
+    let selector = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+    let pods = Api::<Pod>::default_namespaced(client.clone()).list(&ListParams::default().labels(&selector)).await;
+    let pods = pods.with_context(|| format!("listing the pods of {name}"))?;
+    let late: Vec<_> = pods.into_iter().filter(|pod| !is_ready(pod)).filter_map(|pod| pod.spec?.node_name).take(20).collect();
+    anyhow::bail!("{name} has {updated} of {wanted} pods up to date; not ready on: {}", late.join(", "))
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    pod.metadata.deletion_timestamp.is_none() && conditions.any(|found| found.type_ == "Ready" && found.status == "True")
+}

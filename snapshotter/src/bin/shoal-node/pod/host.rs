@@ -1,0 +1,114 @@
+//! The node, as a privileged pod with `hostPID` reaches it.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sched::{CloneFlags, setns, unshare};
+use nydus_registry::{input, private};
+
+use super::files;
+
+/// The chart's own directory on the node.
+const STATE: &str = "/var/lib/shoal-chart";
+const UNIT: &str = "shoal-chart.service";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Runs `work` on a thread that sees the node's files. The pod's stay below `/proc/self/root`.
+pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    // Not of the runtime's pool, because the thread cannot return to the pod.
+    std::thread::spawn(move || {
+        let join = || {
+            unshare(CloneFlags::CLONE_FS)?;
+            anyhow::Ok(setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?)
+        };
+        let joined = join().context("entering the node's mount namespace; the pod must be privileged, with hostPID");
+        // Nobody waits if the pod is stopping.
+        drop(sender.send(joined.and_then(|()| work())));
+    });
+    result.await.context("the thread that works on the node has ended")?
+}
+
+/// Returns a path in the chart's directory, which is the directory itself for an empty name.
+pub(super) fn state(name: &str) -> PathBuf {
+    Path::new(STATE).join(name).components().collect()
+}
+
+/// Returns a command of the node, without the pod's environment.
+pub(super) fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", PATH).env("HOME", "/root");
+    command
+}
+
+/// Returns systemd's `ActiveState` of a unit.
+pub(super) fn unit_state(unit: &str) -> Result<String> {
+    let output = command("systemctl").args(["is-active", unit]).output();
+    let output = output.context("running systemctl; the chart needs nodes with systemd, or snapshotter.enabled=false")?;
+    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    ensure!(!state.is_empty(), "systemctl failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(state)
+}
+
+/// Waits for a step that an earlier pod has started.
+pub(super) fn await_earlier_step() -> Result<()> {
+    let is_running = || anyhow::Ok(unit_state(UNIT)?.ends_with("ating"));
+    if is_running()? {
+        say!("waiting for {UNIT}, which an earlier pod has started");
+        while is_running()? {
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+    Ok(())
+}
+
+/// Runs a command as a transient unit, which goes on if this pod or containerd ends, and prints its output.
+pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
+    let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
+    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    say!("running {line}");
+    // In memory, so that a full disk cannot hide its own error.
+    let log = Path::new("/run/shoal-chart.log");
+    private::write(log, "").with_context(|| format!("writing {}", log.display()))?;
+    let started = command("systemd-run")
+        .args(["--quiet", "--collect", "--unit", UNIT, "--property=Type=oneshot", "--property=StandardError=inherit"])
+        .arg(format!("--property=StandardOutput=append:{}", log.display()))
+        .arg(program)
+        .args(arguments)
+        .output()
+        .context("running systemd-run")?;
+    let output = input::read(log, input::MAX_LIST).with_context(|| format!("reading {}", log.display()))?;
+    files::remove(log)?;
+    // systemd-run has something to say only if the command never ran.
+    let output = String::from_utf8_lossy(if output.is_empty() { &started.stderr } else { &output });
+    output.lines().for_each(|line| say!("{line}"));
+    ensure!(started.status.success(), "`{line}` failed on the node; its output is above");
+    Ok(())
+}
+
+/// The directories that the chart has made for one program. A change of values does not lose the earlier ones.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Directories(pub(super) &'static str);
+
+impl Directories {
+    pub(super) fn list(self) -> Result<BTreeSet<PathBuf>> {
+        match fs::read_to_string(state(self.0)) {
+            Ok(text) => Ok(text.lines().map(PathBuf::from).collect()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
+            Err(error) => Err(error).with_context(|| format!("reading {}", state(self.0).display())),
+        }
+    }
+
+    pub(super) fn add(self, directory: &Path) -> Result<()> {
+        let mut all = self.list()?;
+        all.insert(directory.to_owned());
+        let text: String = all.iter().map(|path| format!("{}\n", path.display())).collect();
+        files::write(&state(self.0), text.as_bytes(), 0o600)
+    }
+}

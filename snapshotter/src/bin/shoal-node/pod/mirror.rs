@@ -1,0 +1,132 @@
+//! The mirror's pod: its directory on the node, and its configuration.
+//!
+//! The directory is root's, so that the mirror cannot put a link where the installer writes. Only `data` in it is the mirror's.
+
+use std::fs::{self, File, Permissions};
+use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use nydus_registry::private;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::host::Directories;
+use super::{api, files, settings};
+
+/// The user and group of the mirror's pod.
+const USER: u32 = 65532;
+const DIRECTORIES: Directories = Directories("mirror-directories");
+/// Where Debian and Alpine, Red Hat, and SUSE keep the trusted CAs.
+const CA_BUNDLES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[arg(long, env = "NODE_NAME")]
+    node: String,
+    /// The node's address, which decides between IPv4 and IPv6
+    #[arg(long, env = "NODE_ADDRESS")]
+    address: IpAddr,
+    /// The label of the node that names its zone
+    #[arg(long)]
+    zone_label: Option<String>,
+    #[arg(long)]
+    output: PathBuf,
+}
+
+/// Makes the directory, with the node's CAs. Runs on the node.
+pub(super) fn prepare(directory: &Path) -> Result<()> {
+    DIRECTORIES.add(directory)?;
+    let bundle = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
+    let bundle = bundle.map(|path| fs::read(path).with_context(|| format!("reading {}", path.display())));
+    files::write(&directory.join("node-ca.crt"), &bundle.transpose()?.unwrap_or_default(), 0o644)?;
+    let data = directory.join("data");
+    fs::set_permissions(directory, Permissions::from_mode(0o755))
+        .and_then(|()| private::create_dir(&data))
+        .and_then(|()| chown(&data, Some(USER), Some(USER)))
+        .with_context(|| format!("making {}", data.display()))
+}
+
+/// Deletes the directories once no mirror uses them. Runs on the node.
+pub(super) fn remove() -> Result<()> {
+    for directory in DIRECTORIES.list()? {
+        let path = directory.join("data/lock");
+        if path.is_file() {
+            say!("waiting for the mirror's pod to end");
+            File::open(&path).and_then(|file| file.lock()).with_context(|| format!("locking {}", path.display()))?;
+        }
+        files::remove(&directory)?;
+    }
+    Ok(())
+}
+
+/// Completes the chart's configuration with what differs between nodes.
+pub(super) async fn configure(options: &Options) -> Result<()> {
+    let mut config: Value = settings::read("mirror.json")?;
+    let data = PathBuf::from(config["data_dir"].as_str().context("mirror.json has no data_dir")?);
+    let is_prepared = || data.metadata().is_ok_and(|found| found.uid() == USER);
+    if !is_prepared() {
+        say!("waiting for the installer's pod to make {}", data.display());
+        while !is_prepared() {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+    let zone = match &options.zone_label {
+        Some(label) => api::label(&options.node, label).await?,
+        None => None,
+    };
+    complete(&mut config, options.address, zone)?;
+    let text = toml::to_string(&config).context("making the mirror's configuration from the values")?;
+    files::write(&options.output, text.as_bytes(), 0o600)
+}
+
+fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result<()> {
+    let swarm = config.get_mut("swarm").and_then(Value::as_object_mut).context("mirror.json has no swarm")?;
+    if let Some(zone) = zone {
+        swarm.insert("zone".into(), zone.into());
+    }
+    if address.is_ipv6() {
+        swarm.entry("listen").or_insert("[::]:4011".into());
+        if config["metrics_listen"] == "0.0.0.0:4002" {
+            config["metrics_listen"] = "[::]:4002".into();
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of ready members that this node's mirror knows.
+pub(super) async fn members() -> Result<i32> {
+    let ask = async {
+        let (mut stream, mut response) = (TcpStream::connect("127.0.0.1:4002").await?, String::new());
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        stream.take(1 << 20).read_to_string(&mut response).await?;
+        let count = response.lines().find_map(|line| line.strip_prefix("nydus_p2p_swarm_members "));
+        anyhow::Ok(count.context("it reports no members")?.parse()?)
+    };
+    let answer = tokio::time::timeout(Duration::from_secs(5), ask).await;
+    answer.unwrap_or_else(|elapsed| Err(elapsed.into())).context("asking the mirror at 127.0.0.1:4002")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ipv6_node_listens_on_both_families() {
+        let completed = |address: &str| {
+            let mut config = json!({"metrics_listen": "0.0.0.0:4002", "swarm": {}});
+            complete(&mut config, address.parse().unwrap(), Some("a".into())).unwrap();
+            config
+        };
+        assert_eq!(completed("10.0.0.1"), json!({"metrics_listen": "0.0.0.0:4002", "swarm": {"zone": "a"}}));
+        let both = json!({"metrics_listen": "[::]:4002", "swarm": {"listen": "[::]:4011", "zone": "a"}});
+        assert_eq!(completed("fd00::1"), both);
+    }
+}

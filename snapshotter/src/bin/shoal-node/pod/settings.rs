@@ -1,0 +1,74 @@
+//! The chart's values, as its ConfigMap passes them to the installer.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use nydus_registry::{input, text};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// What the installer makes of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum State {
+    Present,
+    Absent,
+}
+
+/// Unknown keys are ignored: during an upgrade an old pod may read the new ConfigMap.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Settings {
+    pub(super) containerd: Containerd,
+    /// None on nodes that run only the mirror.
+    pub(super) snapshotter: Option<Snapshotter>,
+    pub(super) mirror_directory: PathBuf,
+    /// The URL of each registry that containerd pulls from through the mirror.
+    pub(super) mirrored_pulls: BTreeMap<String, String>,
+    /// The key of the taint to lift.
+    pub(super) taint: Option<String>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Containerd {
+    pub(super) configure: bool,
+    pub(super) socket: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Snapshotter {
+    pub(super) kubelet: bool,
+    pub(super) api_access: bool,
+    /// nydusd's cache, if it is outside the snapshotter's root.
+    pub(super) cache_directory: Option<PathBuf>,
+    /// The content of `/etc/nydus` by name. TOML comes as JSON, because Helm writes every number into TOML as a float.
+    pub(super) files: BTreeMap<String, Value>,
+}
+
+impl Settings {
+    pub(super) fn load() -> Result<Self> {
+        read("node.json")
+    }
+}
+
+impl Containerd {
+    /// Returns the flags of `shoal-node` that name the socket.
+    pub(super) fn address(&self) -> Vec<OsString> {
+        self.socket.iter().flat_map(|socket| ["--containerd".into(), socket.into()]).collect()
+    }
+
+    /// Returns the flags of `install` and `retire`.
+    pub(super) fn flags(&self) -> Vec<OsString> {
+        self.address().into_iter().chain((!self.configure).then(|| "--no-containerd".into())).collect()
+    }
+}
+
+/// Reads a file of the pod's ConfigMap.
+pub(super) fn read<T: DeserializeOwned>(name: &str) -> Result<T> {
+    let path = Path::new("/etc/shoal").join(name);
+    let context = || format!("reading {}, which the chart mounts into its pods", path.display());
+    text::from_json(input::read(&path, input::MAX_CONFIG).with_context(context)?).with_context(context)
+}

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# image-root.sh PROGRAMS DIR: collects the files of the container image in DIR.
+#
+# These are the tarball's tree, which the chart copies to each node, and this machine's C library and CAs. There is no shell.
+set -euo pipefail
+umask 022
+programs=$1 root=$2 here=$(dirname "$0")
+
+"$here/stage.sh" "$programs" /usr/local "$root/opt/shoal"
+install "$here/install.sh" "$root/opt/shoal/"
+
+libraries=$(ldd "$root"/opt/shoal/bin/* | grep -oP '/\S+(?= \(0x)' | sort -u)
+libc=$(dirname "$(grep '/libc\.so' <<<"$libraries")")
+# glibc before 2.34 loads these to resolve a name. The licenses come with the libraries.
+for file in $libraries "$libc"/lib{nss_dns,nss_files,resolv}.so.2 /usr/share/doc/{libc6,libgcc-s1,ca-certificates}/copyright; do
+  [ ! -e "$file" ] || install -D "$file" "$root$file"
+done
+install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
+echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
+printf '%s\n' root:x:0:0::/root: shoal:x:65532:65532::/: >"$root/etc/passwd"
+printf '%s\n' root:x:0: shoal:x:65532: >"$root/etc/group"
+install -d -m 1777 "$root/tmp"

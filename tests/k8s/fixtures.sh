@@ -1,0 +1,156 @@
+# What the scenes of run.sh share: the cluster, its images and pods, and the commands of the manual.
+
+nodes=(n1 n2 n3)
+registry=10.88.0.1:5000
+private=10.88.0.1:5001
+manual=$repository/docs/KUBERNETES.md
+
+lab() { "$repository/tests/k8s/lab.sh" "$@"; }
+kubectl() { lab kubectl "$@"; }
+helm() { lab helm "$@"; }
+nydusify() { DOCKER_CONFIG=$K8S_STATE/work lab exec cp "$K8S_STATE/programs/nydusify" "$@"; }
+on() { lab exec "$1" bash -euc "$2"; }
+on_all() { local node; for node in "${nodes[@]}"; do on "$node" "$1"; done; }
+fail() { echo "$*" >&2; exit 1; }
+not() { ! "$@"; }
+same() { [ "$1" = "$2" ] || fail "expected: $1"$'\n'"found:    $2"; }
+# says PATTERN CMD...: whether the command's output matches.
+says() { grep -qE -- "$1" <<<"$("${@:2}" 2>&1)"; }
+
+# await CMD...: the limit only keeps a broken run from hanging.
+await() {
+  local end=$((SECONDS + ${PATIENCE:-300})) output
+  until output=$("$@" 2>&1); do
+    [ $SECONDS -lt $end ] || fail "never true: $*"$'\n'"$output"
+    sleep 1
+  done
+}
+
+diagnose() {
+  kubectl get pods -A -o wide
+  kubectl get events -A --field-selector type=Warning --sort-by lastTimestamp | tail -15
+  kubectl -n shoal logs -l app.kubernetes.io/name=shoal --all-containers --prefix --tail 12 --ignore-errors
+}
+
+# The manual
+
+# Prints the `sh` blocks, each line after the block's heading and number.
+blocks() {
+  awk '/^```/ { inside = $0 == "```sh"; fenced = !fenced; if (inside) number++; next }
+    inside { print heading " " number "\t" $0 }
+    !fenced && /^#/ { heading = $0; sub(/^#+ /, "", heading); number = 0 }' "$manual"
+}
+# page HEADING NUMBER: runs a block as written, but for the lab's registries.
+page() {
+  local script
+  script=$(blocks | sed -n "s/^$1 $2\t//p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
+  [ -n "$script" ] || fail "the manual has no block $2 below $1"
+  echo "$1 $2" >>"$K8S_STATE/blocks"
+  eval "$script"
+}
+all_blocks_ran() { ! blocks | cut -f1 | uniq | grep -vxFf "$K8S_STATE/blocks" | sed 's/^/no scene runs this block: /' | grep .; }
+# The manual's `make image`, with the programs under test instead of a release build.
+make() {
+  same image "$1"
+  GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" "$K8S_STATE/programs" dist "${2#IMAGE=}"
+}
+
+# Images
+
+# app NAME:TAG MIB: pushes an image whose /data is random. /sum is its checksum.
+app() {
+  rm -rf layer; mkdir layer
+  head -c "$2M" /dev/urandom >layer/data
+  (cd layer && md5sum data >sum)
+  lab push "$1" "$K8S_STATE/images/busybox" layer
+}
+# lazy NAME MIB [REGISTRY]: pushes NAME:1-nydus.
+lazy() {
+  app "$1:1" "$2"
+  nydusify convert --source "$registry/$1:1" --target "${3:-$registry}/$1:1-nydus" 2>convert.log || fail "$(<convert.log)"
+}
+manifest() { lab exec cp curl -fsS --cacert "$K8S_STATE/ca.crt" -H 'Accept: application/vnd.oci.image.manifest.v1+json' "https://$registry/v2/$1/manifests/$2" "${@:3}"; }
+unpublish() { manifest "$1" "sha256:$(manifest "$1" "$2" | sha256sum | cut -d' ' -f1)" -X DELETE; }
+# Bytes of a repository's blobs that the registry has sent to nodes.
+egress() { awk -v path="/v2/$1/blobs/" '$1 ~ /^10\.88\.0\.1[1-9]$/ && $6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum + 0 }' "$K8S_STATE/registry-5000.log"; }
+set_password() {
+  perl -e 'print "user:", crypt($ARGV[0], q($2b$04$) . "." x 22), "\n"' "$1" >"$K8S_STATE/htpasswd"
+  echo "{\"auths\": {\"$private\": {\"auth\": \"$(printf 'user:%s' "$1" | base64)\"}}}" >config.json
+}
+
+# Pods
+
+idle='exec sleep 1000000'
+# Reads past the page cache, slowly enough that cold parts remain. A failed read restarts the container.
+reader='i=0; while dd if=/data of=/dev/null bs=4k count=1 skip=$((i % 8192)) iflag=direct status=none; do i=$((i + 3)); sleep 0.3; done; exit 1'
+
+# spec IMAGE SCRIPT [FIELDS]
+spec() { echo "{terminationGracePeriodSeconds: 0, containers: [{name: main, image: '$1', command: [sh, -c, '$2']}], ${3:-}}"; }
+# pod NAME NODE IMAGE [FIELDS]
+pod() { kubectl create -f - <<<"# pod"$'\n'"{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: $(spec "$3" "$idle" "nodeName: $2, ${4:-}")}"; }
+started() { kubectl wait --for=condition=Ready --timeout=300s pod "$@"; }
+# deploy NAME IMAGE SCRIPT: a Deployment with one pod on each node.
+deploy() {
+  local apart="affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+    [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: $1}}}]}}"
+  kubectl apply -f - <<EOF
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: $1}
+spec: {replicas: ${#nodes[@]}, strategy: {type: Recreate}, selector: {matchLabels: {app: $1}},
+  template: {metadata: {labels: {app: $1}}, spec: $(spec "$2" "$3" "$apart")}}
+EOF
+  kubectl rollout status --timeout=300s "deployment/$1"
+}
+# intact POD: reads all of /data.
+intact() { kubectl exec "$1" -- md5sum -c /sum; }
+# once NODE IMAGE [FIELDS]: a new pod starts and reads its image.
+once() { local name=once-$RANDOM; pod $name "$@"; started $name; intact $name; kubectl delete pod $name; }
+pods_of() { kubectl get pods -l "app=$1" -o name; }
+containers_of() { kubectl get pods -l "app in ($1)" -o jsonpath='{range .items[*].status.containerStatuses[*]}{.containerID} {.ready} {.restartCount}{"\n"}{end}'; }
+pids() { on_all "for name in $*; do pidof \$name; done"; }
+
+# The chart
+
+rolled_out() { local set; for set in node mirror; do kubectl -n shoal rollout status --timeout=400s "daemonset/shoal-$set" | tail -1; done; }
+metric() { on "$1" "curl -fsS 127.0.0.1:4002/metrics" | awk -v name="nydus_p2p_$2" '$1 == name { sum = $2 } END { print sum + 0 }'; }
+is_one_cluster() { local node; for node in "${nodes[@]}"; do [ "$(metric "$node" swarm_members)" = ${#nodes[@]} ] || return; done; }
+# chart [FLAG...]: installs or upgrades, with default values but for the flags.
+chart() {
+  helm upgrade --install shoal config/kubernetes -n shoal --create-namespace --reset-values --set "image=$registry/shoal:1" "$@" >/dev/null
+  rolled_out
+  await is_one_cluster
+}
+is_installed() { helm status shoal -n shoal >/dev/null 2>&1; }
+installed() { is_installed || chart; }
+readers() { installed; [ -n "$(pods_of reader)" ] || { lazy reader 32; deploy reader "$registry/reader:1-nydus" "$reader"; }; }
+
+node_files() {
+  on_all 'find /etc/containerd /etc/kubernetes /etc/systemd/system /usr/local/bin \( -type f -o -type l \) | sort
+    md5sum /etc/containerd/config.toml /etc/kubernetes/kubelet.yaml'
+}
+leftovers() {
+  on_all '{ ps -eo comm; cat /proc/mounts; systemctl list-units --plain; systemctl list-unit-files
+    find /etc /var/lib /var/lib/containerd /mnt/* -maxdepth 1; } 2>/dev/null | grep -E "nydus|shoal-(chart|mirror|node|retire)" || true'
+}
+is_clean() { ! leftovers | grep .; }
+# Ends the pods that have their files on the snapshotter, and waits until the nodes are as before.
+cleaned() {
+  kubectl delete deployments,pods --all
+  await is_clean
+  diff "$K8S_STATE/prepared" <(node_files)
+}
+uninstalled() { if is_installed; then helm uninstall shoal -n shoal --timeout 10m; fi; cleaned; }
+
+prepare() (
+  lab up ${#nodes[@]}
+  mkdir "$K8S_STATE"/{work,programs}
+  cd "$K8S_STATE/work"
+  ln -s "$repository/config" config
+  set_password secret
+  for name in containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node; do
+    strip "$SHOAL_PROGRAMS/$name" -o "../programs/$name"
+  done
+  page Install 1
+  node_files >"$K8S_STATE/prepared"
+)

@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
+#
+# Without arguments: all scenes of scenes.sh on containerd 2.1, then install, rollout and uninstall on 1.7. Each scene installs the
+# chart if it needs it. Variables, besides those of lab.sh:
+#   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
+#   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, and `lab.sh down` ends it
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+repository=$PWD
+export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
+source tests/k8s/fixtures.sh
+source tests/k8s/scenes.sh
+
+all=(install rollout private pods upgrade reboot crash values rotation collection pressure uninstall broken mirror_only
+  untouched_containerd reinstall)
+for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
+
+if [ -z "${SHOAL_PROGRAMS:-}" ]; then
+  RUSTC_WORKSPACE_WRAPPER=$PWD/tests/lint.sh cargo build --workspace --locked --bins
+  SHOAL_PROGRAMS=${CARGO_TARGET_DIR:-target}/debug
+fi
+SHOAL_PROGRAMS=$(realpath "$SHOAL_PROGRAMS")
+lab tools
+[ -n "${SHOAL_KEEP:-}" ] || trap 'lab down' EXIT
+
+failed=0
+# play CONTAINERD SCENE...
+play() {
+  local scene status start
+  export CTD=$1
+  [ -e "$K8S_STATE/prepared" ] || { lab down; prepare; }
+  for scene in "${@:2}"; do
+    start=$SECONDS
+    # Not as a condition, in which bash would ignore the scene's failed commands.
+    set +e
+    (set -eE; trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR; cd "$K8S_STATE/work"; "scene_$scene")
+    status=$?
+    set -e
+    [ $status = 0 ] || { failed=1; diagnose || true; }
+    echo "scene $scene on containerd $CTD: $([ $status = 0 ] && echo green || echo FAILED), $((SECONDS - start)) s"
+  done
+}
+
+if [ $# -gt 0 ]; then
+  play "${CTD:-2.1}" "$@"
+else
+  play 2.1 "${all[@]}"
+  all_blocks_ran || failed=1
+  lab down
+  play 1.7 install rollout uninstall
+fi
+exit $failed

@@ -1,0 +1,257 @@
+# The scenes of run.sh. Each runs in the lab's work directory, and fails with its first failed command.
+
+# Nodes with running pods, whose images are in no registry and have lost their layers; and a lazy pod that comes too early.
+scene_install() {
+  local before
+  uninstalled
+  app old:1 1; deploy old "$registry/old:1" "$idle"
+  unpublish old 1; unpublish pause 1
+  lazy early 1; pod early n1 "$registry/early:1-nydus"
+  await says 'ErrImagePull|BackOff|Error' kubectl get pod early
+  before=$(containers_of old)
+
+  page Install 2
+  page Install 3
+  same "$before" "$(containers_of old)"
+  on_all '! systemctl is-active --quiet nydus-p2p'
+  once n2 "$registry/old:1"
+  started early; intact early; kubectl delete pod early
+
+  app app:1 16
+  page 'Run a lazy image' 1
+  [ "$(egress app)" -lt $((8 << 20)) ] || fail "the image was not loaded lazily: $(egress app) bytes"
+  page 'Run a lazy image' 2
+  intact deployment/app; kubectl delete deployment app
+}
+
+scene_rollout() {
+  local size pod jobs=() name=web$RANDOM
+  installed; await is_one_cluster
+  lazy $name 32
+  size=$(manifest $name 1-nydus | grep -oE '"size": ?[0-9]+' | tr -dc '0-9\n' | awk '{ sum += $1 } END { print sum }')
+  deploy web "$registry/$name:1-nydus" "$idle"
+  for pod in $(pods_of web); do intact "$pod" & jobs+=($!); done
+  for pod in "${jobs[@]}"; do wait "$pod"; done
+  echo "the registry sent $(egress $name) bytes of an image of $size"
+  [ "$(egress $name)" -ge $((32 << 20)) ]
+  [ "$(egress $name)" -le $((size * 105 / 100)) ]
+  kubectl delete deployment web
+}
+
+scene_private() {
+  installed; lazy private 4 "$private"
+  PASSWORD=secret page 'Private images' 1
+  once n1 "$private/private:1-nydus" 'imagePullSecrets: [{name: pull}]'
+}
+
+mirror_state() { on_all 'cd /var/lib/shoal-mirror/data; head -c 32 identity | md5sum; md5sum blobs/id'; }
+
+scene_pods() {
+  local before
+  readers
+  state() { containers_of reader; pids containerd kubelet containerd-nydus-grpc nydusd; mirror_state; }
+  before=$(state)
+  kubectl -n shoal delete pods --all
+  rolled_out; await is_one_cluster
+  same "$before" "$(state)"
+  [ "$(metric n1 disk_usage_bytes)" -gt 0 ]
+}
+
+runs_commit() { local node; for node in "${nodes[@]}"; do says "$1" on "$node" '/proc/$(pgrep -nx nydusd)/exe --version' || return; done; }
+
+scene_upgrade() {
+  local before commit
+  readers
+  # The next release has a nydusd of another commit.
+  commit=$(../programs/nydusd --version | grep -oE '[0-9a-f]{40}' | cut -c-16)
+  rm -rf next; cp -al ../programs next
+  LC_ALL=C sed -i "s/$commit/feedfacefeedface/g" next/nydusd
+  GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" next dist "$registry/shoal:2"
+  state() { containers_of reader; pids containerd kubelet; mirror_state; kubectl -n shoal get secret shoal-mirror -o jsonpath='{.data}'; }
+  before=$(state)
+  page Upgrade 1; rolled_out
+  await runs_commit feedfacefeedface
+  same "$before" "$(state)"
+  page Upgrade 2; rolled_out
+  await runs_commit "$commit"
+  intact deployment/reader
+  same "$before" "$(state)"
+}
+
+# returns COMMAND: after lab.sh's reboot or crash of a node, its pods work again.
+returns() {
+  local pod identity
+  readers
+  pod=$(kubectl get pods -l app=reader --field-selector spec.nodeName=n2 -o name) identity=$(mirror_state)
+  lab "$1" n2
+  await intact "$pod"
+  await is_one_cluster; rolled_out
+  same "$identity" "$(mirror_state)"
+  once n2 "$registry/reader:1-nydus"
+}
+scene_reboot() { returns reboot; }
+scene_crash() { returns crash; }
+
+installer_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=node --field-selector "spec.nodeName=$1" -o name; }
+installer_log() { kubectl -n shoal logs "$(installer_on "$1")"; }
+
+# A file that containerd cannot read fails the installer of its node, and nothing else.
+scene_broken() {
+  local before
+  uninstalled
+  on n3 'mkdir -p /etc/containerd/conf.d; echo "not TOML" >/etc/containerd/conf.d/broken.toml
+    sed -i "1a imports = [\"/etc/containerd/conf.d/*.toml\"]" /etc/containerd/config.toml'
+  state() { on n3 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; pidof containerd'; }
+  before=$(state)
+  page Install 2
+  await says 'failed on the node' installer_log n3
+  says 'broken.toml|toml:' installer_log n3
+  same "$before" "$(state)"
+  app plain:1 1; once n3 "$registry/plain:1"
+  on n3 'rm /etc/containerd/conf.d/broken.toml; rmdir /etc/containerd/conf.d; sed -i 2d /etc/containerd/config.toml'
+  kubectl -n shoal delete "$(installer_on n3)"
+  rolled_out
+}
+
+# The manual's values file, then values that it does not show.
+scene_values() {
+  local before
+  readers; before=$(containers_of reader)
+  kubectl label --overwrite node n1 topology.kubernetes.io/zone=east
+  kubectl taint --overwrite node n1 shoal.example.com/starting:NoSchedule other=kept:PreferNoSchedule
+  cp "$K8S_STATE/ca.crt" ca.crt
+  page Values 1
+  rolled_out; await is_one_cluster
+  same other "$(kubectl get node n1 -o jsonpath='{.spec.taints[*].key}')"
+  kubectl taint node n1 other-
+  says east on n1 'nydusctl swarm status'
+  says '50.0 GiB' on n1 'nydusctl cache ls'
+
+  kubectl -n shoal delete secret shoal-key --ignore-not-found
+  page 'The cluster key' 1
+  chart --set mirror.existingSecret=shoal-key,cache.directory=/mnt/fast,metrics.enabled=true
+  lab exec cp curl -fsS -o /dev/null http://10.88.0.11:4002/metrics
+  lab exec cp curl -fsS -o /dev/null http://10.88.0.11:9110/v1/metrics
+  lazy moved 4; once n1 "$registry/moved:1-nydus"
+  on n1 'test -s /mnt/fast/shoal-mirror/data/identity; ls /mnt/fast/shoal-nydusd | grep -q .'
+  same "$before" "$(containers_of reader)"
+  chart
+}
+
+# A changed password fails cold reads visibly, and the changed Secret heals them without a pull.
+scene_rotation() {
+  chart --set snapshotter.watchSecrets=true,snapshotter.events=true,metrics.enabled=true
+  lazy rotated 16 "$private"
+  PASSWORD=secret page 'Private images' 1
+  pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
+  trap 'set_password secret' EXIT
+  set_password changed
+  not intact rotated
+  await says rotated page 'Failed reads' 1
+  await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
+  PASSWORD=changed page 'Private images' 1
+  await intact rotated
+  kubectl delete pod rotated
+}
+
+reported_size() {
+  kubectl get node n1 -o jsonpath='{range .status.images[*]}{.sizeBytes} {.names}{"\n"}{end}' | grep "/$1:1-nydus" | cut -d' ' -f1 | grep .
+}
+
+# kubelet's image collection credits an unread image with what it takes on the node.
+scene_collection() {
+  installed; lazy unread 64
+  pod unread n1 "$registry/unread:1-nydus"; started unread
+  await reported_size unread
+  echo "kubelet counts $(reported_size unread) bytes for an unread image of 64 MiB"
+  [ "$(reported_size unread)" -gt 0 ]
+  [ "$(reported_size unread)" -lt $((16 << 20)) ]
+  kubectl delete pod unread
+}
+
+pressure_is() { same "$1" "$(kubectl get node n3 -o jsonpath='{.status.conditions[?(@.type == "DiskPressure")].status}')"; }
+# leave_free PERCENT: fills the disk of n3.
+leave_free() { on n3 "read -r size free < <(df -B1 --output=size,avail / | sed 1d); fallocate -l \$((free - size * $1 / 100)) /filler"; }
+
+# The caches give way before kubelet evicts, and a node that another program has filled recovers.
+scene_pressure() {
+  installed; lazy large 300
+  trap 'on n3 "rm -f /filler"' EXIT
+  pod large n3 "$registry/large:1-nydus"; started large
+  leave_free 24
+  intact large
+  pressure_is False
+  same 'Running 0' "$(kubectl get pod large -o jsonpath='{.status.phase} {.status.containerStatuses[0].restartCount}')"
+  on n3 'rm /filler'
+  leave_free 5
+  await pressure_is True
+  on n3 'rm /filler'
+  await pressure_is False
+  kubectl delete deployments,pods --all
+  rolled_out
+  once n3 "$registry/large:1-nydus"
+}
+
+# Running pods keep their files, new ones go to overlayfs, and the last one takes Shoal with it.
+scene_uninstall() {
+  local before
+  readers; app plain:1 1; deploy plain "$registry/plain:1" "$idle"
+  before=$(containers_of reader,plain)
+  page Uninstall 1
+  intact deployment/reader
+  once n1 "$registry/plain:1"
+  same "$before" "$(containers_of reader,plain)"
+  kubectl delete deployment reader
+  page Uninstall 2
+  await is_clean
+  kubectl rollout status --timeout=300s deployment/plain
+  cleaned
+  once n2 "$registry/plain:1"
+}
+
+scene_mirror_only() {
+  local before name=shared$RANDOM
+  uninstalled; before=$(pids containerd kubelet)
+  page 'Only the mirror' 1
+  rolled_out; await is_one_cluster
+  app $name:1 32; deploy shared "$registry/$name:1" "$idle"
+  echo "the registry sent $(egress $name) bytes of a plain image of 32 MiB and busybox"
+  [ "$(egress $name)" -le $((36 << 20)) ]
+  helm test shoal -n shoal --logs
+  uninstalled
+  same "$before" "$(pids containerd kubelet)"
+}
+
+scene_untouched_containerd() {
+  local before
+  uninstalled
+  state() { on_all 'find /etc/containerd -type f | sort | xargs md5sum; pidof containerd'; }
+  before=$(state)
+  chart --set containerd.configure=false
+  says proxy_plugins installer_log n1
+  same "$before" "$(state)"
+  uninstalled
+  same "$before" "$(state)"
+}
+
+# After a complete removal, and while one still waits for a pod; then the two other ways out.
+scene_reinstall() {
+  local before
+  uninstalled; readers; before=$(containers_of reader)
+  helm uninstall shoal -n shoal --timeout 10m
+  chart
+  same "$before" "$(containers_of reader)"
+  kubectl delete deployment reader
+  once n1 "$registry/reader:1-nydus"
+
+  kubectl label --overwrite node n1 n2 shoal=chosen
+  helm upgrade shoal config/kubernetes -n shoal --reuse-values --set nodeSelector.shoal=chosen >/dev/null
+  rolled_out
+  await not says ' n3 ' kubectl -n shoal get pods -o wide
+  shoal-node() { on n3 "shoal-node $*"; }
+  page Uninstall 3
+  helm upgrade shoal config/kubernetes -n shoal --reuse-values --set state=absent >/dev/null
+  kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node
+  helm uninstall shoal -n shoal --no-hooks
+  cleaned
+}

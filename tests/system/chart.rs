@@ -1,0 +1,77 @@
+//! Lints and renders the Helm chart. `tests/k8s` runs it.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nydus_tests::needs::{program, skip_optional};
+use nydus_tests::process::run;
+use serde_json::Value;
+
+const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
+    snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
+    startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true";
+
+fn has_helm() -> bool {
+    let found = program("helm").is_some();
+    if !found {
+        skip_optional("Helm");
+    }
+    found
+}
+
+fn helm(command: &str, values: &str) -> Result<String> {
+    let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");
+    let values = format!("--set=image=images.example/shoal:1,{values}");
+    run(Command::new("helm").env("KUBECONFIG", "/dev/null").arg(command).arg(chart).arg(values))
+}
+
+/// Returns a JSON file of a ConfigMap.
+fn file(rendered: &str, name: &str) -> Result<Value> {
+    let (_, rest) = rendered.split_once(&format!("  {name}: |\n")).with_context(|| format!("no {name}"))?;
+    Ok(serde_json::Deserializer::from_str(rest).into_iter().next().context("an empty file")??)
+}
+
+#[test]
+fn chart_lints_and_configures_the_mirror() -> Result<()> {
+    if !has_helm() {
+        return Ok(());
+    }
+    for values in ["", EVERYTHING, "snapshotter.enabled=false"] {
+        helm("lint", values)?;
+        let text = toml::to_string(&file(&helm("template", values)?, "mirror.json")?)?;
+        let config = nydus_backend::mirror::Config::parse(&text, Path::new("mirror.json"))?.checked()?;
+        ensure!(config.registries.iter().any(|registry| registry.name == "images.example"), "{text}");
+        ensure!((config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn default_values_grant_no_cluster_rights() -> Result<()> {
+    if !has_helm() {
+        return Ok(());
+    }
+    let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
+    for word in ["ClusterRole", "- secrets", "automountServiceAccountToken: true", "PodMonitor", "ShoalReadsFail"] {
+        ensure!(all.contains(word) && !default.contains(word), "{word}");
+    }
+    ensure!(file(&default, "node.json")?["snapshotter"]["kubelet"] == true);
+    Ok(())
+}
+
+#[test]
+fn bad_values_are_refused_by_name() {
+    if !has_helm() {
+        return;
+    }
+    for (values, named) in [
+        ("image=", "--set image="),
+        ("cache.quota=1GiB", "quota"),
+        ("cache.directory=relative", "directory"),
+        ("registries[0].name=https://registry.example", "registries"),
+    ] {
+        let error = format!("{:#}", helm("template", values).unwrap_err());
+        assert!(error.split_once("Error:").is_some_and(|(_, reason)| reason.contains(named)), "{error}");
+    }
+}
