@@ -28,8 +28,9 @@ await() {
 
 diagnose() {
   kubectl get pods -A -o wide
-  kubectl get events -A --field-selector type=Warning --sort-by lastTimestamp | tail -15
-  kubectl -n shoal logs -l app.kubernetes.io/name=shoal --all-containers --prefix --tail 12 --ignore-errors
+  kubectl get events -A --field-selector type=Warning --sort-by lastTimestamp | tail -5
+  kubectl -n shoal logs -l app.kubernetes.io/name=shoal --prefix --tail 4 --ignore-errors
+  on_all 'journalctl -q -n 4 -u shoal-retire'
 }
 
 # The manual
@@ -100,7 +101,7 @@ metadata: {name: $1}
 spec: {replicas: ${#nodes[@]}, strategy: {type: Recreate}, selector: {matchLabels: {app: $1}},
   template: {metadata: {labels: {app: $1}}, spec: $(spec "$2" "$3" "$apart")}}
 EOF
-  kubectl rollout status --timeout=300s "deployment/$1"
+  kubectl rollout status --timeout=300s "deployment/$1" | tail -1
 }
 # intact POD: reads all of /data.
 intact() { kubectl exec "$1" -- md5sum -c /sum; }
@@ -115,9 +116,10 @@ pids() { on_all "for name in $*; do pidof \$name; done"; }
 rolled_out() { local set; for set in node mirror; do kubectl -n shoal rollout status --timeout=400s "daemonset/shoal-$set" | tail -1; done; }
 metric() { on "$1" "curl -fsS 127.0.0.1:4002/metrics" | awk -v name="nydus_p2p_$2" '$1 == name { sum = $2 } END { print sum + 0 }'; }
 is_one_cluster() { local node; for node in "${nodes[@]}"; do [ "$(metric "$node" swarm_members)" = ${#nodes[@]} ] || return; done; }
-# chart [FLAG...]: installs or upgrades, with default values but for the flags.
+# chart [FLAG...]: installs or upgrades, on all nodes at once, with default values but for the flags.
 chart() {
-  helm upgrade --install shoal config/kubernetes -n shoal --create-namespace --reset-values --set "image=$registry/shoal:1" "$@" >/dev/null
+  helm upgrade --install shoal config/kubernetes -n shoal --create-namespace --reset-values \
+    --set "image=$registry/shoal:1,maxUnavailable=100%" "$@" >/dev/null
   rolled_out
   await is_one_cluster
 }

@@ -34,7 +34,7 @@ play() {
     start=$SECONDS
     # Not as a condition, in which bash would ignore the scene's failed commands.
     set +e
-    (set -eE; trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR; cd "$K8S_STATE/work"; "scene_$scene")
+    (set -eE; trap 'echo "failed: $BASH_COMMAND, in ${FUNCNAME[*]}, lines $LINENO ${BASH_LINENO[*]}" >&2' ERR; cd "$K8S_STATE/work"; "scene_$scene")
     status=$?
     set -e
     [ $status = 0 ] || { failed=1; diagnose || true; }
