@@ -19,6 +19,7 @@ mod images;
 mod install;
 mod journal;
 mod kubelet;
+mod pod;
 mod purge;
 mod retire;
 mod service;
@@ -63,6 +64,9 @@ enum Command {
     Retire(retire::Options),
     /// Check the node, and print each problem with its fix
     Doctor(doctor::Options),
+    /// What the pods of the Helm chart run
+    #[command(hide = true, subcommand)]
+    Pod(pod::Command),
 }
 
 impl Node {
@@ -107,6 +111,7 @@ fn main() -> ExitCode {
 async fn run(Cli { node, command }: Cli) -> Result<()> {
     match command {
         Command::Install(options) => install::run(&node, &options).await,
+        Command::Pod(command) => pod::run(command, node.containerd).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Retire(options) => retire::run(&node, &options).await,
         Command::Doctor(options) => doctor::run(&node, &options).await,

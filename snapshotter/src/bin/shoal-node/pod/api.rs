@@ -51,7 +51,8 @@ pub(super) async fn lift_taint(node: &str, key: &str) -> Result<()> {
     let mut taints = found.spec.and_then(|spec| spec.taints).unwrap_or_default();
     if taints.iter().any(|taint| taint.key == key) {
         taints.retain(|taint| taint.key != key);
-        let patch = json!({"metadata": {"resourceVersion": found.metadata.resource_version}, "spec": {"taints": taints}});
+        let patch =
+            json!({"metadata": {"resourceVersion": found.metadata.resource_version}, "spec": {"taints": taints}});
         nodes.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await.with_context(context)?;
         say!("lifted the taint {key}");
     }

@@ -52,7 +52,8 @@ impl Release {
 /// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
 pub(super) async fn uninstall(release: &Release) -> Result<()> {
     let (client, installers) = (api::client()?, release.object("node"));
-    let (sets, pods) = (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
+    let (sets, pods) =
+        (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
     let container = json!({"name": "installer", "env": [{"name": "SHOAL_STATE", "value": "absent"}]});
     // All at once, so that a node that is down holds up no other.
     let patch = Patch::Strategic(json!({"spec": {
@@ -64,7 +65,8 @@ pub(super) async fn uninstall(release: &Release) -> Result<()> {
         unless_missing(sets.delete(&release.object("mirror"), &now).await).context("deleting the mirrors")?;
         // Helm leaves the pod of a test.
         unless_missing(pods.delete(&release.object("test"), &now).await).context("deleting the test's pod")?;
-        unless_missing(sets.patch(&installers, &PatchParams::default(), &patch).await).context("changing the installers")
+        unless_missing(sets.patch(&installers, &PatchParams::default(), &patch).await)
+            .context("changing the installers")
     };
     if release.until(start).await?.is_some() {
         release.until(async || rolled_out(&client, &installers).await).await.context(
@@ -112,11 +114,13 @@ async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
     let selector = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
     let pods = Api::<Pod>::default_namespaced(client.clone()).list(&ListParams::default().labels(&selector)).await;
     let pods = pods.with_context(|| format!("listing the pods of {name}"))?;
-    let late: Vec<_> = pods.into_iter().filter(|pod| !is_ready(pod)).filter_map(|pod| pod.spec?.node_name).take(20).collect();
+    let late: Vec<_> =
+        pods.into_iter().filter(|pod| !is_ready(pod)).filter_map(|pod| pod.spec?.node_name).take(20).collect();
     anyhow::bail!("{name} has {updated} of {wanted} pods up to date; not ready on: {}", late.join(", "))
 }
 
 fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    pod.metadata.deletion_timestamp.is_none() && conditions.any(|found| found.type_ == "Ready" && found.status == "True")
+    pod.metadata.deletion_timestamp.is_none()
+        && conditions.any(|found| found.type_ == "Ready" && found.status == "True")
 }

@@ -50,7 +50,8 @@ pub(super) fn command(program: &str) -> Command {
 /// Returns systemd's `ActiveState` of a unit.
 pub(super) fn unit_state(unit: &str) -> Result<String> {
     let output = command("systemctl").args(["is-active", unit]).output();
-    let output = output.context("running systemctl; the chart needs nodes with systemd, or snapshotter.enabled=false")?;
+    let output =
+        output.context("running systemctl; the chart needs nodes with systemd, or snapshotter.enabled=false")?;
     let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     ensure!(!state.is_empty(), "systemctl failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(state)

@@ -61,7 +61,10 @@ pub(super) fn retire(containerd: &Containerd, last: PathBuf) -> Result<()> {
         host::await_earlier_step()?;
         if Path::new(PROGRAM).exists() {
             let remove = directories.flat_map(|directory| [OsString::from("--remove"), directory.into()]);
-            return host::step(Path::new(PROGRAM), &[vec!["retire".into()], containerd.flags(), remove.collect()].concat());
+            return host::step(
+                Path::new(PROGRAM),
+                &[vec!["retire".into()], containerd.flags(), remove.collect()].concat(),
+            );
         }
         files::remove(Path::new(CONFIGURATION))?;
     }

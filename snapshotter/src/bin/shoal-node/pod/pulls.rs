@@ -12,7 +12,8 @@ use super::package::HEADER;
 /// Makes `registries` the only ones with a `hosts.toml` of the chart. `etc` is the node's `/etc`.
 pub(super) fn mirror(etc: &Path, registries: &BTreeMap<String, String>) -> Result<()> {
     let (hosts, docker) = (etc.join("containerd/certs.d"), etc.join("docker/certs.d"));
-    let is_ours = |directory: &Path| fs::read_to_string(directory.join("hosts.toml")).is_ok_and(|text| text.starts_with(HEADER));
+    let is_ours =
+        |directory: &Path| fs::read_to_string(directory.join("hosts.toml")).is_ok_and(|text| text.starts_with(HEADER));
     if hosts.is_dir() {
         let context = || format!("listing {}", hosts.display());
         for entry in fs::read_dir(&hosts).with_context(context)?.collect::<Result<Vec<_>, _>>().with_context(context)? {
@@ -26,13 +27,15 @@ pub(super) fn mirror(etc: &Path, registries: &BTreeMap<String, String>) -> Resul
     for (name, url) in registries {
         // containerd reads only the first directory that it finds, and beside a hosts.toml no certificate.
         let with_port = name.rsplit_once(':').map_or(name.clone(), |(host, port)| format!("{host}_{port}_"));
-        let places = [&hosts, &docker].into_iter().flat_map(|root| [name, &with_port, "_default"].map(|name| root.join(name)));
+        let places =
+            [&hosts, &docker].into_iter().flat_map(|root| [name, &with_port, "_default"].map(|name| root.join(name)));
         if let Some(theirs) = places.into_iter().find(|place| place.exists() && !is_ours(place)) {
             say!("containerd's pulls from {name} are left as {} has them", theirs.display());
             continue;
         }
         let server = toml::Value::from(url.as_str());
-        let text = format!("{HEADER}server = {server}\n\n[host.\"http://127.0.0.1:4001\"]\ncapabilities = [\"pull\"]\n");
+        let text =
+            format!("{HEADER}server = {server}\n\n[host.\"http://127.0.0.1:4001\"]\ncapabilities = [\"pull\"]\n");
         files::write(&hosts.join(name).join("hosts.toml"), text.as_bytes(), 0o644)?;
     }
     Ok(())
