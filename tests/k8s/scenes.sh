@@ -5,6 +5,7 @@ scene_install() {
   local before
   uninstalled
   app old:1 1; deploy old "$registry/old:1" "$idle"
+  lab push pause:1 "$K8S_STATE/images/pause" -- /pause
   unpublish old 1; unpublish pause 1
   lazy early 1; pod early n1 "$registry/early:1-nydus"
   await says 'ErrImagePull|BackOff|Error' kubectl get pod early
@@ -207,6 +208,19 @@ scene_uninstall() {
   kubectl rollout status --timeout=300s deployment/plain
   cleaned
   once n2 "$registry/plain:1"
+}
+
+# The uninstall fails and names the node, and succeeds once that is back.
+scene_node_down() {
+  chart --set hookTimeout=60
+  trap 'on n3 "systemctl start kubelet"' EXIT
+  on n3 'systemctl stop kubelet'
+  await says unreachable kubectl get node n3 -o 'jsonpath={.spec.taints}'
+  not helm uninstall shoal -n shoal
+  says 'not ready on: .*n3' kubectl -n shoal logs job/shoal-uninstall
+  on n3 'systemctl start kubelet'
+  kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node | tail -1
+  uninstalled
 }
 
 scene_mirror_only() {
