@@ -7,7 +7,11 @@ metadata:
     helm.sh/hook: pre-delete
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  backoffLimit: 0
+  # The job restarts containerd under its own pod. Only its own verdict is final.
+  backoffLimit: 4
+  podFailurePolicy:
+    rules:
+      - {action: FailJob, onExitCodes: {operator: In, values: [1]}}
   ttlSecondsAfterFinished: 3600
   template:
     metadata:
