@@ -89,7 +89,7 @@ impl BlobDir {
         drop(closed);
     }
 
-    /// Whether an open file was deleted, and so takes space that nobody can see.
+    /// Whether an open file was deleted, and so takes space that no listing shows.
     pub(super) fn holds_deleted(&self) -> bool {
         let open: Vec<_> = lock(&self.open).values().cloned().collect();
         open.iter().any(|files| files.data.metadata().is_ok_and(|found| found.nlink() == 0))

@@ -382,7 +382,7 @@ fn lowered_quota_is_divided_among_daemons() {
     daemons.iter().rev().for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
     eventually("the quota holds", || allocated(dir.path()) <= 16 * CHUNK);
     let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
-    assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, whoever has them: {counts:?}");
+    assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, in whichever image: {counts:?}");
 }
 
 #[test]

@@ -78,7 +78,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Whether `original` can return as it is: nobody else has edited the file, and it had nothing of ours.
+    /// Whether `original` can return as it is: the file has no other edits, and it had nothing of ours.
     pub(crate) fn is_restorable(&self, current: Option<&str>) -> bool {
         current.is_some_and(|text| self.derived.contains(text)) && !is_configured(self.original.as_deref())
     }
@@ -157,7 +157,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Undoes the pending changes, but not in a file that somebody has edited since. They stay pending.
+    /// Undoes the pending changes, but not in a file that was edited since. They stay pending.
     pub(crate) fn roll_back(&self, reader: Reader) -> Result<()> {
         for change in self.pending.get(&reader).into_iter().flatten().rev() {
             if read(&change.path)? == change.after {

@@ -244,7 +244,7 @@ async fn unregister(
         if containerd.running_stage(&snapshotter.root).await? == Stage::Selected {
             return Ok(Some("CRI to use another snapshotter".to_owned()));
         }
-        // Also here, because the operator may be the one who has switched CRI.
+        // Also here, because the operator may have switched CRI.
         if !watch.has_removed_images {
             remove_stranded(containerd).await?;
             watch.has_removed_images = true;

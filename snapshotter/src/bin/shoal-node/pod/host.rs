@@ -29,7 +29,7 @@ pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + 
             anyhow::Ok(setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?)
         };
         let joined = join().context("entering the node's mount namespace; the pod must be privileged, with hostPID");
-        // Nobody waits if the pod is stopping.
+        // The receiver is gone if the pod is stopping.
         drop(sender.send(joined.and_then(|()| work())));
     });
     result.await.context("the thread that works on the node has ended")?
