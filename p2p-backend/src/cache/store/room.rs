@@ -113,10 +113,12 @@ impl Store {
         }
         // In this order: a piece is counted as used before its reservation ends.
         let needed = || more + self.reserved.load(Ordering::SeqCst) + self.used();
-        let is_critical = disk.is_below(self.limits.min_free) && needed() > budget.hard;
-        if needed() > budget.soft {
+        let mut at_most = needed();
+        let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
+        if at_most > budget.soft {
             let slack = if more > 0 { batch(budget.soft) } else { 0 };
-            let took_used = self.evict(needed(), budget, slack, |_| true).1;
+            let (freed, took_used) = self.evict(at_most, budget, slack, |_| true);
+            at_most = at_most.saturating_sub(freed);
             let is_for_disk = self.limits.quota.is_none_or(|quota| budget.hard < quota);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
@@ -127,7 +129,8 @@ impl Store {
         } else if !self.is_short_of_disk(2 * batch(disk.size)) {
             self.warned.store(false, Ordering::Relaxed);
         }
-        needed() <= budget.hard
+        // A piece counts twice while it is being committed, so either reading may be too high.
+        at_most.min(needed()) <= budget.hard
     }
 
     /// Evicts a batch after ENOSPC, so that the cache replaces its oldest pieces. Returns whether it could.
