@@ -68,23 +68,31 @@ async fn data_dir_has_one_owner() {
 async fn quota_evicts_least_recently_read_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let contents: Vec<Vec<u8>> = (0..4).map(|seed| random_bytes(6 * MIB, 30 + seed)).collect();
+    // The newcomers have one piece each: pieces that are written together may evict one more than they need.
+    let sizes = [6, 6, 6, 1, 1, 1, 1, 1, 1];
+    let contents: Vec<Vec<u8>> = (30..).zip(sizes).map(|(seed, size)| random_bytes(size * MIB, seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("a", content)).collect();
     let node = Node::start(dir.path(), &origin, "quota = \"20MiB\"").await;
-    for number in [0, 1, 2, 0] {
+    let cache = async |number: usize| {
         assert!(node.whole(&paths[number]).await == contents[number]);
+        // A reader gets its bytes before the last of them are stored.
+        node.until("nydus_p2p_finished_blobs_total", number as u64 + 1).await;
+    };
+    for number in 0..3 {
+        cache(number).await;
     }
-    // A blob is pinned until its digest is checked, and others would be evicted instead.
-    node.until("nydus_p2p_finished_blobs_total", 3).await;
+    assert!(node.whole(&paths[0]).await == contents[0]);
     let before = origin.sent.load(Ordering::SeqCst);
-    assert!(node.whole(&paths[3]).await == contents[3]);
-    // A reader gets its bytes before the last of them are stored.
-    node.until("nydus_p2p_finished_blobs_total", 4).await;
+    for number in 3..sizes.len() {
+        cache(number).await;
+    }
     assert!(node.metric("nydus_p2p_disk_allocated_bytes").await <= 20 << 20);
     assert!(node.whole(&paths[0]).await == contents[0]);
     assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 6 << 20, "the one that was read again stayed");
     assert!(node.whole(&paths[1]).await == contents[1]);
-    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 11 << 20, "the oldest one kept only its last piece");
+    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 11 << 20, "the oldest one kept only one piece");
+    // Each of the five that came back was stored, although each had to evict.
+    node.until("nydus_p2p_finished_blobs_total", 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
