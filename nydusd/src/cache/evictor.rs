@@ -3,6 +3,7 @@
 //! Once a second it looks at the free space and for deleted files. It runs a *round* when a writer needs credit, the pressure rises, the
 //! use of an image changes or another daemon asks: it measures the directory, grants credit, evicts the excess and measures again.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -54,8 +55,8 @@ struct Evictor {
     woken: Option<Instant>,
     /// Since when other daemons are asked without enough effect.
     waiting_since: Option<Instant>,
-    /// The warnings that are not repeated until the pressure has ended.
-    warned: Vec<&'static str>,
+    /// The warnings that are not repeated until the pressure has ended, and when each last applied.
+    warned: HashMap<&'static str, Instant>,
 }
 
 /// The state of the directory, and what follows from it.
@@ -196,7 +197,8 @@ impl Evictor {
             peers.iter().filter(|peer| peer.status.evictable.is_none() && self.member.is_some()).for_each(Peer::wake);
         }
         if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
-            self.warned.retain(|warning| warning.starts_with("cannot measure"));
+            // One eviction can take a small cache below half, so that alone is no end of the pressure.
+            self.warned.retain(|warning, at| warning.starts_with("cannot measure") || at.elapsed() < MAX_BACKOFF);
         }
         Survey { measured, plan, holdings, peers }
     }
@@ -268,8 +270,7 @@ impl Evictor {
     }
 
     fn warn_once(&mut self, warning: &'static str, detail: &dyn std::fmt::Display) {
-        if !self.warned.contains(&warning) {
-            self.warned.push(warning);
+        if self.warned.insert(warning, Instant::now()).is_none() {
             tracing::warn!(dir = %self.path.display(), %detail, "{warning}");
         }
     }
