@@ -106,10 +106,12 @@ async fn cache_yields_to_other_programs() {
     let (data, blobs) = (dir.path().join("data"), [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)));
     let node =
         Node::with_extra(config(&data, &[&origin], "prefetch = true"), ExtraConfig::default(), origin.name()).await;
-    for number in [0, 1, 0] {
-        read(&node, &origin, &blobs[number]).await;
+    for blob in &blobs[..2] {
+        read(&node, &origin, blob).await;
     }
+    // Storing a piece counts as a use, and can come after its reader has it.
     node.until(FINISHED, 2).await;
+    read(&node, &origin, &blobs[0]).await;
     let filler = std::fs::File::create(dir.path().join("filler")).unwrap();
     let fill = |mib: usize| nix::fcntl::posix_fallocate(&filler, 0, (mib * MIB) as i64).unwrap();
     fill(73);
