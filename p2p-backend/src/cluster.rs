@@ -54,7 +54,7 @@ pub use proof::ProofError;
 pub use attestation::SignedAttestation;
 pub use pool::Answer;
 pub use records::{Record, RecordError, Records};
-pub use server::{BrokenOff, Parts, PeerHandler};
+pub use server::{BrokenOff, DocumentRequest, Parts, PeerHandler};
 
 use address::Addressing;
 use discovery::Discovery;
@@ -293,6 +293,17 @@ impl Node {
     pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
         let mut answer = self.pool.report(to.peer(), to.address, report).await?;
         answer.whole(4096).await.map(drop)
+    }
+
+    /// Sends a request about a document, and returns an answer of at most `limit` bytes.
+    pub async fn ask_about_document(
+        &self,
+        to: &Member,
+        about: DocumentRequest,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<Bytes, RequestError> {
+        self.pool.ask_about_document(to.peer(), to.address, about, body).await?.whole(limit).await
     }
 
     /// Broadcasts a message.

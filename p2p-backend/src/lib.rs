@@ -1,6 +1,7 @@
 //! The mirror daemon `nydus-p2p` as a library, and everything of [`nydus_registry`] under its released paths.
 //!
-//! `mirror` starts and stops the four components: `proxy` answers registry requests, `cache` holds the pieces, `transfer` fetches
+//! `mirror` starts and stops the components. The front ends turn a request into an object and its `origin`: `proxy` for registries, and
+//! `sources` for hubs, indexes and file servers; `serve` is what they share. Below them `cache` holds the pieces, `transfer` fetches
 //! them as the scheduler decides, and `cluster` connects the nodes.
 #![deny(unsafe_code)]
 
@@ -13,9 +14,15 @@ mod compat;
 #[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
+mod origin;
+#[cfg(feature = "mirror")]
 mod proxy;
 #[cfg(feature = "node")]
 mod quantity;
+#[cfg(feature = "mirror")]
+mod serve;
+#[cfg(feature = "mirror")]
+mod sources;
 #[cfg(feature = "mirror")]
 mod transfer;
 

@@ -90,7 +90,8 @@ fn run() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let (config, extra) = flags.resolve()?;
     if flags.check_config {
-        Mirror::check(&config).context("reading the keys, certificates and passwords of the configuration")?;
+        Mirror::check_with(&config, &extra)
+            .context("reading the keys, certificates and passwords of the configuration")?;
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }
@@ -125,12 +126,14 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
     let [listen, health, metrics] =
         mirror.addresses().map(|address| address.map_or_else(String::new, |address| address.to_string()));
     let swarm = mirror.swarm_address().map_or_else(String::new, |address| address.to_string());
+    let pod_listen = mirror.pod_address().map_or_else(String::new, |address| address.to_string());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         ?listen,
         ?health,
         ?metrics,
         ?swarm,
+        ?pod_listen,
         data_dir,
         registries = registries.join(","),
         mirrors = mirrors.join(","),

@@ -9,7 +9,6 @@ mod heap;
 mod log_filter;
 pub(crate) mod metrics;
 
-use crate::proxy::range;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,9 +34,12 @@ pub use config::{Config, ConfigError, ExtraConfig, Further};
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
+use crate::origin::Origin;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallListener;
 use crate::proxy::request::RequestParser;
+use crate::serve::range;
+use crate::sources::{Account, Listener, Sources};
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
 use crate::transfer::rate_limit::Limits;
@@ -85,8 +87,10 @@ pub enum MirrorError {
 #[derive(Debug)]
 pub struct Mirror {
     server: Arc<Proxy>,
+    sources: Arc<Sources>,
     health: Health,
     listeners: [TcpListener; 3],
+    pod_listener: Option<TcpListener>,
     driver: Arc<Driver>,
     keys: AuthKeys,
     drain: Duration,
@@ -99,7 +103,13 @@ pub struct Mirror {
 impl Mirror {
     /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing. Blocks.
     pub fn check(config: &Config) -> Result<(), MirrorError> {
-        Upstreams::new(config, &ExtraConfig::default(), String::new(), Arc::new(Metrics::new()), None)?;
+        Self::check_with(config, &ExtraConfig::default())
+    }
+
+    /// Like [`Mirror::check`], with the settings that [`Config`] does not hold.
+    pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
+        Upstreams::new(config, extra, String::new(), Arc::new(Metrics::new()), None)?;
+        extra.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
         if let Some(section) = &config.swarm {
             Bound::check(section, &config.data_dir)?;
         }
@@ -132,13 +142,15 @@ impl Mirror {
         let control = Control::bind(&config.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
         let section = config.swarm.clone().unwrap_or_default();
         let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
+        let registries = config.registries.iter().map(|registry| registry.name.clone());
+        let sources = extra.sources.iter().map(|source| Origin::upstream_of(&source.name));
         let settings = nydus_scheduler::Config {
             grant: config.rights.grant,
             public: config.rights.public,
             grace: config.rights.grace,
             lent: lent.map(|registry| registry.name.clone()).collect(),
             mirrors: config.mirrors.iter().map(|mirror| mirror.trusted).collect(),
-            ..section.decisions(config.registries.iter().map(|registry| registry.name.clone()).collect())
+            ..section.decisions(registries.chain(sources).collect())
         };
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
         let driver = Driver::new(identity, settings, store, upstreams, metrics, Limits::new(&section));
@@ -148,12 +160,21 @@ impl Mirror {
             id,
         };
         let auth_file = AuthCacheFile::new(&config.data_dir);
-        let kept = auth_file.clone();
-        let kept = tokio::task::spawn_blocking(move || kept.read(SystemTime::now())).await.unwrap_or_default();
+        let (kept, loading) = (auth_file.clone(), driver.clone());
+        let load = move || {
+            loading.documents.load();
+            kept.read(SystemTime::now())
+        };
+        let kept = tokio::task::spawn_blocking(load).await.unwrap_or_default();
         let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
         let keys = AuthKeys(secret);
         driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
         let server = Proxy::new(parser, driver.clone(), keys, &config.timeouts, config.prefetch);
+        let sources = Sources::new(&config, &extra.sources, &driver, keys)?;
+        let pod_listener = match extra.pod_listen {
+            Some(address) => Some(listen("pod_listen", address).await?),
+            None => None,
+        };
         let listeners = [
             listen("listen", config.listen).await?,
             listen("health_listen", config.health_listen).await?,
@@ -162,12 +183,30 @@ impl Mirror {
         let health =
             Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
         let config::Timeouts { drain, stall, .. } = config.timeouts;
-        Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm, control })
+        Ok(Self {
+            server,
+            sources,
+            health,
+            listeners,
+            pod_listener,
+            driver,
+            keys,
+            drain,
+            stall,
+            auth_file,
+            swarm,
+            control,
+        })
     }
 
     /// Returns the bound addresses for requests, `/healthy` and `/metrics`, including ports chosen by the OS.
     pub fn addresses(&self) -> [Option<SocketAddr>; 3] {
         self.listeners.each_ref().map(|listener| listener.local_addr().ok())
+    }
+
+    /// Returns the bound address of `pod_listen`, if there is one.
+    pub fn pod_address(&self) -> Option<SocketAddr> {
+        self.pod_listener.as_ref()?.local_addr().ok()
     }
 
     /// Returns the address for peers, if this node is in a cluster.
@@ -187,8 +226,15 @@ impl Mirror {
         let control = tokio::spawn(self.control.run(driver.clone()));
         let [mirror, healthy, numbers] = self.listeners;
         let (server, measured) = (self.server.clone(), driver.clone());
-        let answering = self.server.clone();
-        let answers = Router::new().fallback(move |request: Request| answering.clone().answer(request));
+        let (proxy, sources, for_pods) = (self.server.clone(), self.sources.clone(), self.sources.clone());
+        let answers = Router::new().fallback(move |request: Request| async move {
+            match Sources::serves(request.uri()) {
+                true => sources.answer(request, Listener::Node).await,
+                false => proxy.answer(request).await,
+            }
+        });
+        let for_pods = Router::new().fallback(move |request: Request| for_pods.answer(request, Listener::Pods));
+        let pods = self.pod_listener.map(|listener| (listener, for_pods));
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",
@@ -208,7 +254,7 @@ impl Mirror {
         );
         let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
         let mut serving = JoinSet::new();
-        for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)] {
+        for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods) {
             let quit = quit.clone();
             let listener = StallListener { listener, stall: self.stall };
             serving.spawn(async move {
@@ -288,6 +334,12 @@ pub fn read_head(bytes: &[u8]) {
             assert!(part.start < part.end && part.end <= size, "range out of bounds");
         }
     }
+}
+
+/// Parses arbitrary bytes as a path, a tree, a page and a document. For fuzzing only.
+#[doc(hidden)]
+pub fn read_source_documents(bytes: &[u8]) {
+    crate::sources::read_documents(bytes);
 }
 
 /// The cluster status routes.

@@ -3,13 +3,11 @@
 mod admission;
 mod blob;
 mod challenged;
-mod conditional;
 mod failure;
 pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
 mod outage;
-pub(crate) mod range;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
@@ -34,9 +32,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::mirror::config::Timeouts;
 use crate::mirror::metrics::{Metrics, ResponseLabels};
+use crate::origin::{Credential, Origin};
 use crate::proxy::failure::{Failure, Resource};
 use crate::proxy::manifest_cache::Manifests;
 use crate::proxy::request::{ParsedRequest, RequestParser, Target};
+use crate::serve::conditional::Precondition;
+use crate::serve::range;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
@@ -51,6 +52,11 @@ const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-diges
 /// Without it a client of the referrers API filters the list again.
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
+/// A registry that finds none of its types in Accept answers 404.
+static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
+    "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
+     application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*",
+);
 
 /// State shared by the request handlers.
 #[derive(Debug)]
@@ -149,7 +155,7 @@ impl Proxy {
                     Ok(permit) => {
                         let answer = self.execute(&parsed, &request.headers, permit).await;
                         let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
-                        answer.and_then(|answer| conditional::apply(&request.headers, answer))
+                        answer.and_then(|answer| apply_preconditions(&request.headers, answer))
                     }
                     Err(_) => Err(Failure::Overloaded),
                 };
@@ -189,12 +195,17 @@ impl Proxy {
             return Ok(ping());
         };
         let content = |repo, digest: &Digest, kind| {
-            let access = Access { caller, object: Object(*digest), origin: format!("{registry}/{repo}").into() };
+            let access = Access {
+                caller,
+                object: Object(*digest),
+                origin: Origin::Registry { registry, repo }.to_string().into(),
+            };
             let context = FetchContext {
                 key: self.keys.key(&access),
                 access,
                 path: format!("/v2/{repo}/{kind}/sha256:{digest}"),
-                authorization: parsed.authorization.clone(),
+                manifest_types: (kind == "manifests").then(|| ANY_MANIFEST.clone()),
+                credential: Credential { authorization: parsed.authorization.clone(), ..Credential::default() },
                 hops: parsed.hops.clone(),
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
@@ -246,6 +257,21 @@ impl Proxy {
             *answer.body_mut() = Body::from_stream(rest);
         }
         Ok(answer)
+    }
+}
+
+/// Replaces a successful response if a precondition fails. Without an `ETag`, its digest is used.
+fn apply_preconditions(request: &HeaderMap, answer: Response) -> Result<Response, Failure> {
+    let headers = answer.headers();
+    match Precondition::of(request, headers.get(ETAG).or(headers.get(CONTENT_DIGEST))) {
+        Precondition::Holds => Ok(answer),
+        Precondition::Failed => Err(Failure::Precondition),
+        Precondition::NotModified => {
+            let mut unmodified = Response::new(Body::empty());
+            *unmodified.status_mut() = StatusCode::NOT_MODIFIED;
+            copy_headers(headers, [ETAG, CONTENT_DIGEST, WARNING], &mut unmodified);
+            Ok(unmodified)
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 mod authorize;
 pub(crate) mod blob_reader;
 pub(crate) mod context;
+mod documents;
 mod inflight;
 mod overview;
 mod peer_requests;
@@ -22,6 +23,7 @@ mod trust;
 mod upkeep;
 mod uploads;
 pub(crate) mod upstream;
+pub(crate) mod verification;
 mod view;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -32,13 +34,14 @@ use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time};
+use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time, View};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cache::attestations::Attestations;
+use crate::cache::documents::Documents;
 use crate::cache::store::Store;
 use crate::cluster::Node;
 use crate::cluster::identity::Identity;
@@ -57,6 +60,7 @@ const PENDING_WRITES: u32 = 32;
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) store: Arc<Store>,
+    pub(crate) documents: Documents,
     pub(crate) upstreams: Upstreams,
     pub(crate) metrics: Arc<Metrics>,
     me: Weak<Self>,
@@ -67,6 +71,8 @@ pub(crate) struct Driver {
     /// Both only in a cluster.
     identity: Option<Arc<Identity>>,
     node: OnceLock<Node>,
+    view: Mutex<Arc<View>>,
+    offers: Arc<Semaphore>,
     attestations: Attestations,
     tombstones: Tombstones,
     limits: Limits,
@@ -133,6 +139,7 @@ impl Driver {
             attestations: Attestations::new(store.dir()),
             // Among the blobs its file would be a stray one.
             tombstones: Tombstones::new(store.dir().parent().unwrap_or(store.dir())),
+            documents: Documents::new(store.clone()),
             store,
             upstreams,
             metrics,
@@ -142,6 +149,8 @@ impl Driver {
             epoch: Instant::now(),
             identity,
             node: OnceLock::new(),
+            view: Mutex::default(),
+            offers: Arc::new(Semaphore::new(documents::MAX_OFFERS)),
             limits,
             backfill: Backfill::new(),
             writes: Arc::new(Semaphore::new(PENDING_WRITES as usize)),

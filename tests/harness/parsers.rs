@@ -48,6 +48,7 @@ pub const ALL: &[(&str, Parser)] = &[
     ("swarm", swarm),
     ("node", node),
     ("request", nydus_backend::mirror::read_head),
+    ("source", nydus_backend::mirror::read_source_documents),
 ];
 
 /// Returns the target with this name.

@@ -6,7 +6,7 @@
 //! | `POST /cache/prune` | [`Prune`] | [`Pruned`] |
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,9 @@ pub struct Cache {
     /// Allocated bytes of everything in `path`.
     pub used: u64,
     pub blobs: BTreeMap<String, CachedBlob>,
+    /// The blobs that are files of each source.
+    #[serde(default)]
+    pub sources: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A fully or partly cached blob.

@@ -21,6 +21,46 @@ pub const MAX_PIECES: u32 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
+/// How the whole of an object is checked. Its name says so, to every node and in every cache: the names of the last two kinds begin with
+/// twelve fixed bytes, and to find content with such a sha256 takes 2^96 tries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    /// The name is the sha256 of the content.
+    Sha256,
+    /// The name ends with git's id of the content.
+    Git,
+    /// The name is a hash of where the content is, and of its validator.
+    None,
+}
+
+impl Object {
+    const GIT: &[u8; 12] = b"shoal:gitsha";
+    const UNCHECKED: &[u8; 12] = b"shoal:nohash";
+
+    /// Names a file by its git blob id.
+    pub fn git(id: [u8; 20]) -> Self {
+        Self::marked(Self::GIT, &id)
+    }
+
+    /// Names a file by a description that changes with its content.
+    pub fn unchecked(description: &[u8]) -> Self {
+        Self::marked(Self::UNCHECKED, blake3::hash(description).as_bytes())
+    }
+
+    fn marked(mark: &[u8; 12], id: &[u8]) -> Self {
+        Self(Digest(std::array::from_fn(|at| if at < mark.len() { mark[at] } else { id[at - mark.len()] })))
+    }
+
+    /// Returns how the whole is checked.
+    pub fn check(&self) -> Check {
+        match self.0.0.first_chunk() {
+            Some(Self::GIT) => Check::Git,
+            Some(Self::UNCHECKED) => Check::None,
+            _ => Check::Sha256,
+        }
+    }
+}
+
 /// Returns the group of a piece.
 pub fn group_of(piece: u32) -> u32 {
     piece / GROUP

@@ -1,6 +1,6 @@
 //! A blob in the cache: its pieces on the disk.
 //!
-//! A ready piece is not yet verified: that takes all pieces, and a sha256 of the whole that matches the digest. On a
+//! A ready piece is not yet verified: that takes all pieces, and a hash of the whole that matches the digest. On a
 //! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
 //!
 //! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
@@ -13,11 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
-use nydus_rafs::{Digest, Sha256};
+use nydus_rafs::Digest;
 use nydus_registry::input;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::files::{BlobDir, BlobFiles, Stamp, lacks_descriptors};
+use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
+use super::hash::WholeHash;
 use super::index::Summary;
 use super::lock;
 use crate::cache::map::Map;
@@ -39,7 +42,7 @@ pub(crate) struct Blob {
     holds: Mutex<HashMap<u64, Range<u64>>>,
     /// Active readers and fetches.
     pub(crate) pins: AtomicUsize,
-    /// Set after a digest mismatch that involved mirrors: only the registry is used from then on.
+    /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has matched.
     pub(crate) registry_only: AtomicBool,
 }
 
@@ -152,9 +155,14 @@ impl Blob {
         Summary { size: self.size(), allocated: self.files.allocated(), last_read }
     }
 
-    /// Whether it has one piece, and so no file but its data.
+    /// Whether it has no file but its data.
     pub(crate) fn is_small(&self) -> bool {
-        self.size() <= PIECE
+        is_small(self.digest, self.size())
+    }
+
+    /// Whether its name states a hash of the whole.
+    pub(crate) fn has_check(&self) -> bool {
+        Object(self.digest).check() != Check::None
     }
 
     pub(super) fn is_pinned(&self) -> bool {
@@ -336,20 +344,16 @@ impl Blob {
 
     /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB, or until `stopped`.
     pub(crate) fn prove_until(&self, stopped: impl Fn() -> bool) -> Verdict {
+        let Some(mut hash) = WholeHash::new(self.digest, self.size()) else { return Verdict::NotNow };
         let Some(proving) = self.begin_proof() else { return Verdict::NotNow };
-        let mut hash = Sha256::default();
-        let mut broken = false;
+        let mut same = Some(self.pieces() > 0 || hash.update(&[]));
         for piece in 0..self.pieces() {
             // Through `read`, so that disk corruption is not blamed on the piece's source.
-            match self.read(piece, self.extent(piece)).filter(|_| !stopped()) {
-                Some(bytes) => hash.update(&bytes),
-                None => {
-                    broken = true;
-                    break;
-                }
+            same = self.read(piece, self.extent(piece)).filter(|_| !stopped()).map(|bytes| hash.update(&bytes));
+            if same.is_none() {
+                break;
             }
         }
-        let same = (!broken).then(|| hash.finish() == self.digest);
         let seal = |sums: &[Option<Sum>]| {
             if let Err(error) = self.write_map(|map| Map::seal(map, sums)) {
                 tracing::debug!(blob = %self.digest, %error, "could not record the verification; it is repeated after a restart");
@@ -357,6 +361,7 @@ impl Blob {
         };
         let Some(sources) = self.end_proof(proving, same, seal) else { return Verdict::NotNow };
         if same == Some(true) {
+            self.registry_only.store(false, Ordering::Relaxed);
             return Verdict::Proved(sources);
         }
         for piece in 0..self.pieces() {

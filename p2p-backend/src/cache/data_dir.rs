@@ -14,7 +14,8 @@ use super::lock;
 use super::store::StoreError;
 
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 7] = ["lock", "members", "forgotten", "healthy", "rights", "blobs/id", "identity"];
+const STATE_FILES: [&str; 9] =
+    ["lock", "members", "forgotten", "healthy", "rights", "blobs/id", "identity", "documents", "resumes"];
 
 #[derive(Debug)]
 pub(super) struct DataDir {

@@ -6,7 +6,7 @@
 //!     blobs/<digest>.vouches    the attestations, in a cluster
 //! ```
 //!
-//! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum.
+//! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum, unless it has no check.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -23,6 +23,8 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::resource::{Resource, getrlimit};
 use nydus_rafs::Digest;
 use nydus_registry::private;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
 
 use super::lock;
 use super::map::Map;
@@ -43,6 +45,11 @@ pub(super) fn stamp(time: SystemTime) -> Stamp {
 /// Returns the allocated bytes of a file; 0 if it is missing.
 pub(super) fn allocated(path: &Path) -> u64 {
     path.symlink_metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+/// Whether a blob has no file but its data.
+pub(super) fn is_small(digest: Digest, size: u64) -> bool {
+    size <= PIECE && Object(digest).check() != Check::None
 }
 
 /// Whether the process or the system has no descriptor left.
@@ -202,7 +209,7 @@ impl BlobFiles {
             let path = self.dir.file(&self.digest, extension);
             private::options().read(true).write(true).create(create).truncate(create).open(path)
         };
-        let map = (self.size > PIECE).then(|| open("pieces")).transpose()?;
+        let map = (!is_small(self.digest, self.size)).then(|| open("pieces")).transpose()?;
         let data = open("data")?;
         if create {
             data.set_len(self.size)?;
@@ -235,7 +242,7 @@ impl BlobFiles {
         let is_unlinked = |files: Arc<OpenFiles>| files.data.metadata().is_ok_and(|found| found.nlink() == 0);
         *exist
             && (is_missing("data")
-                || (self.size > PIECE && is_missing("pieces"))
+                || (!is_small(self.digest, self.size) && is_missing("pieces"))
                 || self.if_open().is_some_and(is_unlinked))
     }
 

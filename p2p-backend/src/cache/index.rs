@@ -14,8 +14,7 @@ use nydus_rafs::Digest;
 use nydus_registry::private;
 
 use super::blob::Blob;
-use super::files::{BlobDir, Stamp, stamp};
-use super::pieces::PIECE;
+use super::files::{BlobDir, Stamp, is_small, stamp};
 
 /// Idle small blobs that stay awake.
 pub(super) const MAX_AWAKE: usize = 1024;
@@ -62,7 +61,7 @@ impl Index {
         }
         let mut awake = HashMap::new();
         found.retain(|digest, summary| {
-            let is_small = (1..=PIECE).contains(&summary.size);
+            let is_small = summary.size > 0 && is_small(*digest, summary.size);
             if is_small {
                 dir.cached.fetch_add(summary.size, Ordering::Relaxed);
                 dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);

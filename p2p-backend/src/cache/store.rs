@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
-use nydus_rafs::{Algorithm, Digest};
+use nydus_rafs::Digest;
 use nydus_registry::space::{Disk, Limits};
 use nydus_registry::{input, private};
 use tokio::sync::mpsc;
@@ -23,6 +23,7 @@ use super::blob::Blob;
 use super::data_dir::DataDir;
 use super::eviction::Evicted;
 use super::files::{BlobDir, Stamp, lacks_descriptors};
+use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
 use super::lock;
 use super::pieces::{PIECE, Sum};
@@ -184,8 +185,9 @@ impl Store {
 
     /// Returns the sum of a sleeping blob. Removes it if it cannot be read or does not match its digest.
     fn check_asleep(&self, digest: &Digest, asleep: Summary) -> io::Result<Option<Sum>> {
+        let matches = |bytes: &[u8]| WholeHash::new(*digest, asleep.size).is_some_and(|mut hash| hash.update(bytes));
         match input::read(&self.dir.file(digest, "data"), PIECE) {
-            Ok(bytes) if bytes.len() as u64 == asleep.size && Algorithm::Sha256.digest(&bytes) == *digest => {
+            Ok(bytes) if bytes.len() as u64 == asleep.size && matches(&bytes) => {
                 return Ok(Some(blake3::hash(&bytes).into()));
             }
             Err(error) if lacks_descriptors(&error) => {

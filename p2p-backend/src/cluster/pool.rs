@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::server::{MEMBER, PIECE_REQUEST, REPORT};
+use super::server::{DOCUMENT, DocumentRequest, MEMBER, OFFER, PIECE_REQUEST, REPORT};
 
-/// Connections per peer for piece requests, each occupied until its response ends. Reports have one more.
+/// Connections per peer for piece requests, each occupied until its response ends. Reports and documents have four more.
 const MAX_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -54,6 +54,9 @@ struct Slot {
     requests: Arc<Semaphore>,
     /// Reports are short and must not queue behind waiting piece requests.
     reports: Arc<Semaphore>,
+    /// Apart from `documents`, because the answer to an offer waits for one of those.
+    offers: Arc<Semaphore>,
+    documents: Arc<Semaphore>,
 }
 
 impl Default for Slot {
@@ -62,6 +65,8 @@ impl Default for Slot {
             idle: Vec::new(),
             requests: Arc::new(Semaphore::new(MAX_PER_PEER)),
             reports: Arc::new(Semaphore::new(1)),
+            offers: Arc::new(Semaphore::new(1)),
+            documents: Arc::new(Semaphore::new(2)),
         }
     }
 }
@@ -164,6 +169,17 @@ impl Pool {
         self.send(peer, address, request(address, REPORT, report), &|| ()).await
     }
 
+    pub(super) async fn ask_about_document(
+        self: &Arc<Self>,
+        peer: Peer,
+        address: SocketAddr,
+        about: DocumentRequest,
+        body: Bytes,
+    ) -> Result<Answer, RequestError> {
+        let path = if about == DocumentRequest::Offer { OFFER } else { DOCUMENT };
+        self.send(peer, address, request(address, path, body), &|| ()).await
+    }
+
     /// Sends a request on a pooled or new connection.
     async fn send(
         self: &Arc<Self>,
@@ -175,7 +191,12 @@ impl Pool {
         let permits = {
             let mut slots = self.slots();
             let slot = slots.entry(peer).or_default();
-            if request.uri().path() == PIECE_REQUEST { slot.requests.clone() } else { slot.reports.clone() }
+            match request.uri().path() {
+                PIECE_REQUEST => slot.requests.clone(),
+                OFFER => slot.offers.clone(),
+                DOCUMENT => slot.documents.clone(),
+                _ => slot.reports.clone(),
+            }
         };
         let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
         let pooled = || {

@@ -7,6 +7,8 @@
 //! | `/swarm/1/members` | empty | the requester's observed address, and the member list |
 //! | `/swarm/1/reach` | an address | empty, after a successful dial-back to that address |
 //! | `/swarm/1/reach-gossip` | an address | empty, if that address accepts a TCP connection |
+//! | `/swarm/1/offer` | the key, time and hash of a document | empty, after this node has fetched it or has no need to |
+//! | `/swarm/1/document` | the key of a document | the newest public copy, or 404 |
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -18,6 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Body, Frame, Incoming};
@@ -60,6 +63,8 @@ pub(super) const REPORT: &str = "/swarm/1/report";
 pub(super) const MEMBERS: &str = "/swarm/1/members";
 pub(super) const REACH: &str = "/swarm/1/reach";
 pub(super) const REACH_GOSSIP: &str = "/swarm/1/reach-gossip";
+pub(super) const OFFER: &str = "/swarm/1/offer";
+pub(super) const DOCUMENT: &str = "/swarm/1/document";
 /// Timeout for the connection to a gossip port: allows for two lost SYNs.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -71,6 +76,15 @@ pub struct BrokenOff;
 /// A streamed response body; the channel closes when the requester disconnects.
 pub type Parts = mpsc::Receiver<Result<Bytes, BrokenOff>>;
 
+/// A request about a document: a small answer of a source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DocumentRequest {
+    /// The sender has a new one, of which the receiver should keep a copy.
+    Offer,
+    /// The sender wants one.
+    Get,
+}
+
 /// Handles messages from members.
 pub trait PeerHandler: Send + Sync {
     /// Handles a piece request; returns the response stream, or why the request is invalid.
@@ -79,6 +93,10 @@ pub trait PeerHandler: Send + Sync {
     fn reported(&self, from: Peer, report: &[u8]) -> Result<(), String>;
     /// Handles a broadcast whose author is `from`.
     fn gossiped(&self, from: Peer, summary: &[u8]);
+    /// Handles a request about a document; returns the response's body, or none for 404.
+    fn asked_about_document(&self, _: Peer, _: DocumentRequest, _: Bytes) -> BoxFuture<'static, Option<Bytes>> {
+        Box::pin(async { None })
+    }
 }
 
 pub(super) struct Server {
@@ -267,6 +285,14 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
+            OFFER | DOCUMENT => {
+                let request = if path == OFFER { DocumentRequest::Offer } else { DocumentRequest::Get };
+                let answer = self.handler.asked_about_document(from, request, body).await;
+                answer.map_or_else(
+                    || status(StatusCode::NOT_FOUND, "no such document"),
+                    |body| Response::new(Reply::Whole(Full::new(body))),
+                )
+            }
             // Boxed: this future is rare, and larger than all others together.
             REACH | REACH_GOSSIP => Box::pin(self.dial_back(from, &path, &body)).await,
             _ => status(StatusCode::NOT_FOUND, "no such request in this version"),

@@ -3,11 +3,14 @@
 //! An unknown key is an error: a misspelt quota must not be found when the disk is full.
 //! [`Config::load`] returns validated values; the rest of the mirror parses no configuration text.
 
+pub(crate) mod source;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
@@ -18,6 +21,7 @@ use nydus_registry::input;
 use nydus_registry::registry::WHOLE_BLOB;
 use nydus_registry::space::{Limits, Share, Size};
 use nydus_registry::text::{from_toml, report, without_userinfo};
+use source::SourceConfig;
 
 pub use crate::compat::mirror_config::*;
 pub use crate::quantity::parse_size;
@@ -107,6 +111,11 @@ struct WrittenConfig {
     #[serde(rename = "registry")]
     registries: Vec<Registry>,
     swarm: Option<cluster::Config>,
+    /// [`ExtraConfig`] reads these two.
+    #[serde(rename = "pod_listen")]
+    _pod_listen: IgnoredAny,
+    #[serde(rename = "source")]
+    _sources: IgnoredAny,
 }
 
 impl Default for WrittenConfig {
@@ -143,6 +152,8 @@ impl Default for WrittenConfig {
             swarm,
             keep_free,
             min_free,
+            _pod_listen: IgnoredAny,
+            _sources: IgnoredAny,
         }
     }
 }
@@ -243,11 +254,14 @@ pub struct ExtraConfig {
     pub whole_blob: Duration,
     /// `keep_free` and `min_free`; the quota is that of [`Config`].
     pub(crate) limits: Limits,
+    /// The address for callers that may use only the sources.
+    pub(crate) pod_listen: Option<SocketAddr>,
+    pub(crate) sources: Vec<SourceConfig>,
 }
 
 impl Default for ExtraConfig {
     fn default() -> Self {
-        Self { whole_blob: WHOLE_BLOB, limits: Limits::default() }
+        Self { whole_blob: WHOLE_BLOB, limits: Limits::default(), pod_listen: None, sources: Vec::new() }
     }
 }
 
@@ -266,6 +280,9 @@ impl ExtraConfig {
             timeouts: WrittenTimeouts,
             keep_free: Option<Share>,
             min_free: Option<Share>,
+            pod_listen: Option<SocketAddr>,
+            #[serde(default)]
+            source: Vec<SourceConfig>,
         }
         let file: File =
             from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
@@ -275,7 +292,9 @@ impl ExtraConfig {
             return Err(ConfigError::Value { key: "timeouts.whole_blob".into(), reason });
         }
         let limits = Limits::new(None, file.keep_free, file.min_free);
-        Ok(Self { whole_blob, limits: limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })? })
+        let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
+        source::check(&file.source)?;
+        Ok(Self { whole_blob, limits, pod_listen: file.pod_listen, sources: file.source })
     }
 }
 
@@ -535,6 +554,7 @@ mod tests {
             .lines()
             .map(|line| line.strip_prefix("#: ").unwrap_or(line))
             .fold(String::new(), |all, line| all + line + "\n");
+        assert_eq!(ExtraConfig::parse(&all, Path::new("x")).unwrap().sources.len(), 3);
         let all = parse(&all).unwrap();
         assert_eq!(all.mirrors.len(), 1);
         assert_eq!(all.registries.len(), 2);
@@ -546,7 +566,7 @@ mod tests {
             seeds mdns zone tls most_members window node_window backlog uploads_per_piece waiters_per_piece
             uploads queue prefetch_window prefetch_reads prefetch_rate upload_rate download_rate source_rate
             trust hedge peer_timeout keepalive_interval deadline lease report registry_fallback_after
-            registry_fallback_jitter peer_retry_after quarantine eviction_notice summary";
+            registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen kind offline s3_region pods";
         for key in keys.split_whitespace() {
             assert!(
                 text.lines().any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),

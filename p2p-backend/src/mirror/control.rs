@@ -18,7 +18,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
 use nydus_rafs::Digest;
-use nydus_registry::control::{Prune, SOCKET, Verify};
+use nydus_registry::control::{Prune, Pruned, SOCKET, Verify};
 use nydus_registry::private;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -99,7 +99,14 @@ async fn forget(State(driver): State<Arc<Driver>>, Part(digest): Part<String>) -
 }
 
 async fn list(State(driver): State<Arc<Driver>>) -> Reply {
-    blocking(move || driver.store.describe()).await
+    blocking(move || {
+        let mut cache = driver.store.describe();
+        for (source, digest) in driver.documents.files().filter(|(_, digest)| driver.store.has(digest)) {
+            cache.sources.entry(source).or_default().insert(digest.to_string());
+        }
+        cache
+    })
+    .await
 }
 
 async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
@@ -107,7 +114,9 @@ async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
     let blobs = digests(blobs)?;
     blocking(move || {
         driver.upstreams.close_idle(blobs.is_none());
-        driver.store.prune(blobs.as_ref(), to)
+        let documents = if blobs.is_none() { driver.documents.prune(to) } else { 0 };
+        let pruned = driver.store.prune(blobs.as_ref(), to);
+        Pruned { freed: pruned.freed + documents, ..pruned }
     })
     .await
 }

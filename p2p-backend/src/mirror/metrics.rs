@@ -23,6 +23,25 @@ pub(crate) struct SourceLabel {
     pub(crate) source: &'static str,
 }
 
+/// Label: the name of a configured source.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct NameLabel {
+    name: String,
+}
+
+impl NameLabel {
+    pub(crate) fn new(name: &str) -> Self {
+        Self { name: name.to_owned() }
+    }
+}
+
+/// Labels: the name of a source, and where a document of it came from.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct DocumentLabels {
+    pub(crate) name: String,
+    pub(crate) from: &'static str,
+}
+
 /// Label: the result of an authorization check.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct CheckLabel {
@@ -68,6 +87,9 @@ pub(crate) struct Metrics {
     pub(crate) quarantines: Counter,
     pub(crate) to_peers: Counter,
     pub(crate) bypasses: Counter,
+    pub(crate) fetched: Family<NameLabel, Counter>,
+    pub(crate) served_by_source: Family<NameLabel, Counter>,
+    pub(crate) documents: Family<DocumentLabels, Counter>,
 }
 
 impl Metrics {
@@ -120,6 +142,16 @@ impl Metrics {
             "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
             made.bypasses.clone(),
         );
+        registry.register_with_unit(
+            "sources_fetched",
+            "Bytes received from each source",
+            Unit::Bytes,
+            made.fetched.clone(),
+        );
+        let help = "Bytes of each source's files sent to callers";
+        registry.register_with_unit("sources_served", help, Unit::Bytes, made.served_by_source.clone());
+        let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
+        registry.register("sources_documents", help, made.documents.clone());
         made.registry = registry;
         made
     }

@@ -78,7 +78,7 @@ impl Proxy {
                 count("denied");
                 // A 401 concerns the token, missing or expired, and not the credential.
                 let is_about_token = matches!(*error, UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. });
-                if mark.is_some() && !is_about_token && context.authorization.is_some() {
+                if mark.is_some() && !is_about_token && context.credential.authorization.is_some() {
                     self.driver.auth_cache(|cache, _| cache.revoke(&context.access.by(*mark)));
                 }
                 Err(Failure::Upstream(error))

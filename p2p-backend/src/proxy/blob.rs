@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::response::Response;
-use futures::stream;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_rafs::Digest;
@@ -15,15 +14,17 @@ use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
-use super::conditional::Precondition;
 use super::{CONTENT_DIGEST, Proxy, etag, lock, text};
 use crate::cache::store::Pin;
 use crate::proxy::failure::Failure;
-use crate::proxy::range::{Wanted, begins};
+use crate::serve::body;
+use crate::serve::conditional::Precondition;
+use crate::serve::range::{Wanted, begins};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::upstream::UpstreamError;
+use crate::transfer::verification::Verification;
 use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 
 impl Proxy {
@@ -123,53 +124,20 @@ impl Proxy {
         if self.prefetch && range.end - range.start < size && content.context.hops.is_empty() {
             self.fill(&pin, &context);
         }
-        let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held);
-        // An error before the first byte can still become a status, so wait for that byte until the headers timeout.
-        let first_byte_timeout =
-            if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
-        let first_byte_timeout = first_byte_timeout.saturating_sub(begun.elapsed());
-        let first = match tokio::time::timeout(first_byte_timeout, reader.next()).await {
-            Ok(Ok(first)) => first,
-            Ok(Err(error)) => {
-                if let UpstreamError::Invalid { .. } = *error {
-                    // The cached size may be wrong.
-                    for caller in [content.context.access.caller, None] {
-                        self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
-                    }
+        let is_verified = range == (0..size) && !context.verifies;
+        let verification = if is_verified { Verification::of_whole(&pin) } else { Verification::None };
+        let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held).with(verification);
+        let limit = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
+        let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
+            if let UpstreamError::Invalid { .. } = *error {
+                // The cached size may be wrong.
+                for caller in [content.context.access.caller, None] {
+                    self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
                 }
-                return Err(Failure::Upstream(error));
             }
-            Err(_) => None,
-        };
-        // A prefetch may be queued, and a long range in a busy cluster gets its pieces out of order.
-        let may_be_queued =
-            content.context.whole || reader.reads_far_ahead() || content.context.urgency == Urgency::Prefetch;
-        let stall = if may_be_queued { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
-        let served = self.metrics.served.clone();
-        let path = content.context.path.clone();
-        let rest = stream::try_unfold((first, reader, permit), move |(first, mut reader, permit)| {
-            let (served, path) = (served.clone(), path.clone());
-            async move {
-                let next = match first {
-                    Some(bytes) => Some(bytes),
-                    None => {
-                        // After this long without bytes, the caller should try another source.
-                        let next = tokio::time::timeout(stall, reader.next()).await;
-                        let silent =
-                            || Err(Arc::new(UpstreamError::Silent { by: "every source".into(), limit: stall }));
-                        next.unwrap_or_else(|_| silent()).map_err(|error| {
-                            tracing::warn!(%error, path, missing = reader.left(), "response truncated: no source delivers the rest of the blob");
-                            std::io::Error::other(error.to_string())
-                        })?
-                    }
-                };
-                Ok::<_, std::io::Error>(next.map(|bytes| {
-                    served.inc_by(bytes.len() as u64);
-                    (bytes, (None, reader, permit))
-                }))
-            }
-        });
-        Ok(Body::from_stream(rest))
+            Failure::Upstream(error)
+        })?;
+        Ok(body::stream(first, reader, self.stall, vec![self.metrics.served.clone()], permit))
     }
 
     /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.

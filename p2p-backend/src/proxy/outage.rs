@@ -115,7 +115,8 @@ impl Proxy {
     /// Checks whether an anonymous token may read a blob or manifest that a caller's token may read.
     pub(super) fn probe_content(self: &Arc<Self>, context: &Arc<FetchContext>, size: u64) {
         let access = context.access.by(ANONYMOUS_TOKEN);
-        let is_probed = is_bearer(context.authorization.as_ref()) && lock(&self.repositories).probes(&access).is_some();
+        let is_probed =
+            is_bearer(context.credential.authorization.as_ref()) && lock(&self.repositories).probes(&access).is_some();
         if !is_probed || self.is_fresh(&access) {
             return;
         }
@@ -124,7 +125,7 @@ impl Proxy {
             let answer = proxy.driver.upstreams.head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 // The size of a blob may be a peer's claim.
-                let size = Some(size).filter(|_| context.path.contains("/manifests/") || length(headers) == Some(size));
+                let size = Some(size).filter(|_| context.manifest_types.is_some() || length(headers) == Some(size));
                 proxy.driver.auth_cache(|cache, now| cache.grant(&access, size, now));
             }
             answer

@@ -7,20 +7,20 @@
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use nydus_rafs::Digest;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
 
 use crate::mirror::config::canonical;
+use crate::origin::is_repo;
+use crate::transfer::upstream::{HOPS, REGISTRY};
 use nydus_registry::registry::MARK;
 use nydus_registry::registry::head::PRIORITY;
 
-/// Names the registry that a request is for.
-pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
 /// Requests bytes directly from the registry, after a verification failure.
 pub(crate) const NO_PEER: &str = "x-shoal-no-peer";
 /// Declares that the caller verifies data against its own digests, so wrong bytes cannot harm it.
 pub(crate) const VERIFIES: &str = "x-shoal-verifies";
-/// The mirrors that a request has passed, for loop detection.
-pub(crate) const HOPS: &str = "x-shoal-hops";
 
 /// A longer chain of mirrors is a configuration error.
 const MAX_HOPS: usize = 8;
@@ -253,7 +253,9 @@ fn with_query(path: &str, query: Option<&str>) -> String {
 fn sha256(text: &str) -> Option<Digest> {
     let hex = text.strip_prefix("sha256:")?;
     let lower = hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    (hex.len() == 64 && lower).then(|| hex.parse().ok())?
+    let digest = (hex.len() == 64 && lower).then(|| hex.parse().ok())??;
+    // The other names belong to files of sources.
+    (Object(digest).check() == Check::Sha256).then_some(digest)
 }
 
 fn is_foreign_digest(text: &str) -> bool {
@@ -271,18 +273,6 @@ fn is_tag(text: &str) -> bool {
     text.len() <= 128
         && text.bytes().next().is_some_and(word)
         && text.bytes().all(|byte| word(byte) || byte == b'.' || byte == b'-')
-}
-
-/// Path components of lower-case letters and digits with `.`, `_`, `-` between them.
-pub(crate) fn is_repo(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    text.len() <= 255
-        && text.split('/').all(|part| {
-            part.bytes().next().is_some_and(plain)
-                && part.bytes().last().is_some_and(plain)
-                && part.bytes().all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'))
-                && !part.contains("..")
-        })
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use url::Url;
 
 use super::Proxy;
 use crate::proxy::failure::Failure;
-use crate::proxy::request::{HOPS, Refused, hops};
-use crate::transfer::upstream::UpstreamError;
+use crate::proxy::request::{Refused, hops};
+use crate::transfer::upstream::{HOPS, UpstreamError};
 
 impl Proxy {
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.

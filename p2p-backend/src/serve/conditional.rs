@@ -1,23 +1,18 @@
 //! `If-Match` and `If-None-Match` (RFC 9110, section 13).
 
-use axum::body::Body;
-use axum::response::Response;
-use http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, WARNING};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-
-use super::failure::Failure;
-use super::{CONTENT_DIGEST, copy_headers};
+use http::header::{IF_MATCH, IF_NONE_MATCH};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The result of evaluating a request's preconditions against an existing representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Precondition {
+pub(crate) enum Precondition {
     Holds,
     NotModified,
     Failed,
 }
 
 impl Precondition {
-    pub(super) fn of(request: &HeaderMap, etag: Option<&HeaderValue>) -> Self {
+    pub(crate) fn of(request: &HeaderMap, etag: Option<&HeaderValue>) -> Self {
         let current = etag.and_then(|etag| etag.to_str().ok()).map(entity_tag);
         let lists = |name: HeaderName, is_strong: bool| {
             let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(members);
@@ -32,21 +27,6 @@ impl Precondition {
             Self::NotModified
         } else {
             Self::Holds
-        }
-    }
-}
-
-/// Replaces a successful response if a precondition fails. Without an `ETag`, its digest is used.
-pub(super) fn apply(request: &HeaderMap, answer: Response) -> Result<Response, Failure> {
-    let headers = answer.headers();
-    match Precondition::of(request, headers.get(ETAG).or(headers.get(CONTENT_DIGEST))) {
-        Precondition::Holds => Ok(answer),
-        Precondition::Failed => Err(Failure::Precondition),
-        Precondition::NotModified => {
-            let mut unmodified = Response::new(Body::empty());
-            *unmodified.status_mut() = StatusCode::NOT_MODIFIED;
-            copy_headers(headers, [ETAG, CONTENT_DIGEST, WARNING], &mut unmodified);
-            Ok(unmodified)
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use crate::transfer::context::ENDLESS;
+
 /// The requested part of a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Wanted {
@@ -39,14 +41,6 @@ impl Wanted {
     }
 }
 
-/// The end of an open-ended range.
-const ENDLESS: u64 = u64::MAX / 2;
-
-/// Whether `wanted` names bytes past the end of a body of `size` bytes.
-pub(crate) fn is_behind(wanted: &Range<u64>, size: u64) -> bool {
-    wanted.start >= size || (size + 1..ENDLESS).contains(&wanted.end)
-}
-
 /// Returns the requested range when the size is unknown; none if its start depends on the size.
 pub(crate) fn begins(header: Option<&str>) -> Option<Range<u64>> {
     match (Wanted::of(header, ENDLESS), Wanted::of(header, ENDLESS - 1)) {
@@ -60,6 +54,11 @@ pub(crate) fn begins(header: Option<&str>) -> Option<Range<u64>> {
 /// Whether a request wants a body of any size whole. containerd's parallel fetch begins with `bytes=0-`.
 pub(crate) fn is_all(header: Option<&str>) -> bool {
     begins(header) == Some(0..ENDLESS)
+}
+
+/// Whether a request wants a body of any size from some byte to its end, as a resumed download does.
+pub(crate) fn is_open_ended(header: Option<&str>) -> bool {
+    begins(header).is_some_and(|range| range.end == ENDLESS)
 }
 
 enum Number {

@@ -12,7 +12,7 @@ use nydus_scheduler::port::{ReaderId, Verdict};
 use nydus_scheduler::{Access, AuthCache, Event, MAX_READ_PIECES, Object, Time};
 use tokio::sync::oneshot;
 
-use super::context::FetchContext;
+use super::context::{ENDLESS, FetchContext};
 use super::peer_requests::Arrived;
 use super::readers::Held;
 use super::readers::LocalReader;
@@ -68,6 +68,12 @@ impl Driver {
         with(self.state().scheduler.auth_cache(), self.now())
     }
 
+    /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
+    pub(crate) fn admit(&self, access: &Access, size: u64) {
+        let granted = Event::Checked { access: access.clone(), verdict: Verdict::Granted };
+        self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
+    }
+
     /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight by then.
     pub(crate) async fn authorize(
         self: &Arc<Self>,
@@ -102,8 +108,7 @@ impl Driver {
 
         let mut state = self.state();
         // Only the registry can say that a range is beyond the end.
-        let is_usable =
-            |size: &u64| !(crate::proxy::range::is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
+        let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
         let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else { return Ok(None) };
         let Some(pin) = self.store.pin(object.0, size) else { return Ok(Some((size, Held::new()))) };
         for (piece, arrived) in state.take_early(object) {
@@ -221,6 +226,11 @@ impl Driver {
         }
         None
     }
+}
+
+/// Whether `wanted` names bytes past the end of a body of `size` bytes.
+fn is_behind(wanted: &Range<u64>, size: u64) -> bool {
+    wanted.start >= size || (size + 1..ENDLESS).contains(&wanted.end)
 }
 
 /// Refuses a blob with more pieces than can be numbered.

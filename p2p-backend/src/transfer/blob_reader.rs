@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_scheduler::grid::PIECE;
@@ -18,6 +19,7 @@ use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
+use super::verification::{Rejection, Verification};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
@@ -53,6 +55,7 @@ pub(crate) struct BlobReader {
     whole: bool,
     /// Only the registry's bytes can be proof, because the cache cannot hold the blob for a digest check.
     direct: bool,
+    verification: Verification,
 }
 
 impl BlobReader {
@@ -71,7 +74,7 @@ impl BlobReader {
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
         let needs_proof = driver.wants_proof() && !context.verifies;
-        let direct = needs_proof && !driver.store.fits(pin.size());
+        let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !direct;
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
         let far = ReadAhead::new(&driver, &pin, &context, end);
@@ -90,12 +93,23 @@ impl BlobReader {
             needs_proof,
             whole,
             direct,
+            verification: Verification::None,
         }
     }
 
-    /// Whether later pieces may use the link while the next one is late.
-    pub(crate) fn reads_far_ahead(&self) -> bool {
-        self.far.is_on() && self.left() > WINDOW * PIECE
+    pub(crate) fn with(self, verification: Verification) -> Self {
+        Self { verification, ..self }
+    }
+
+    /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long range.
+    pub(crate) fn patience(&self) -> Option<Duration> {
+        let reads_far_ahead = self.far.is_on() && self.left() > WINDOW * PIECE;
+        (self.context.whole || reads_far_ahead || self.context.urgency == Urgency::Prefetch)
+            .then(|| self.driver.upstreams.whole_blob())
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.context.path
     }
 
     /// Returns how many bytes are still to come.
@@ -113,6 +127,13 @@ impl BlobReader {
             let extent = self.pin.extent(piece);
             // An unverified piece is not streamed; wait until it is complete.
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
+            // Only a complete piece has a sum.
+            if let (Verification::Sums(_), Some(subscription)) = (&self.verification, self.held.get_mut(&piece))
+                && let Step::End(End::Failed(_) | End::Abandoned) = subscription.finished().await
+            {
+                self.retry()?;
+                continue;
+            }
             let got = match self.held.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
@@ -154,12 +175,38 @@ impl BlobReader {
                 continue;
             };
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
+            if !self.verify(piece, &bytes)? {
+                self.retry()?;
+                continue;
+            }
             self.at += bytes.len() as u64;
             self.tries = 0;
             return Ok(Some(bytes));
         }
         self.held.clear();
         Ok(None)
+    }
+
+    /// Checks the next bytes. Returns false if their piece has gone meanwhile.
+    fn verify(&mut self, piece: u64, bytes: &[u8]) -> Result<bool, Arc<UpstreamError>> {
+        let rejection = match &mut self.verification {
+            Verification::None => None,
+            Verification::Stream(verifier) => verifier.verify(bytes).err(),
+            Verification::Sums(sums) => {
+                let inflight = self.held.get(&piece).map(|subscription| subscription.piece.sum());
+                let Some(sum) = inflight.or_else(|| Some(self.pin.ready(piece)?.0)) else { return Ok(false) };
+                (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
+            }
+        };
+        let reason = match rejection {
+            None => return Ok(true),
+            Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",
+            Some(Rejection::Object) => {
+                self.driver.refute(&self.pin);
+                "digest mismatch: the end is held back, and the next request fetches it again"
+            }
+        };
+        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason: reason.into() }))
     }
 
     /// Fetches the rest without reading it.

@@ -6,24 +6,23 @@ use nydus_scheduler::Access;
 use nydus_scheduler::protocol::Urgency;
 
 use super::upstream::Call;
+use crate::origin::{Credential, Origin};
 
+/// The end of an open-ended range of a blob of unknown size.
+pub(crate) const ENDLESS: u64 = u64::MAX / 2;
 /// The suffix of a cluster node's id in hop lists.
 pub(crate) const CLUSTER_HOP: &str = "+cluster";
-
-/// A registry that finds none of its types in Accept answers 404.
-static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
-    "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
-     application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*",
-);
 
 #[derive(Debug, Clone)]
 pub(crate) struct FetchContext {
     pub(crate) access: Access,
     /// The hash of `access`.
     pub(crate) key: [u8; 32],
-    /// From `/v2/` on.
+    /// At the upstream.
     pub(crate) path: String,
-    pub(crate) authorization: Option<HeaderValue>,
+    /// The types to accept for a manifest; none for a blob.
+    pub(crate) manifest_types: Option<HeaderValue>,
+    pub(crate) credential: Credential,
     /// The mirrors that the request came through.
     pub(crate) hops: Vec<String>,
     /// See [`Reader`](nydus_scheduler::port::Reader) for both.
@@ -35,12 +34,12 @@ pub(crate) struct FetchContext {
 }
 
 impl FetchContext {
-    /// For a read that no local caller asked for.
-    pub(super) fn for_peers(access: Access) -> Self {
-        let repo = access.origin.split_once('/').unwrap_or_default().1;
-        let path = format!("/v2/{repo}/blobs/sha256:{}", access.object.0);
-        let (key, authorization, hops, no_peer, verifies, whole) = Default::default();
-        Self { access, key, path, authorization, hops, no_peer, verifies, whole, urgency: Urgency::Demand }
+    /// For an anonymous read of a blob, without options; none if the origin is malformed.
+    pub(crate) fn new(access: Access) -> Option<Self> {
+        let path = Origin::parse(&access.origin).blob_path(&access.object.0)?;
+        let (key, manifest_types, credential, hops, no_peer, verifies, whole) = Default::default();
+        let urgency = Urgency::Demand;
+        Some(Self { access, key, path, manifest_types, credential, hops, no_peer, verifies, whole, urgency })
     }
 
     pub(crate) fn digest(&self) -> Digest {
@@ -62,8 +61,10 @@ impl FetchContext {
             registry,
             repo,
             path: &self.path,
-            accept: self.path.contains("/manifests/").then_some(&ANY_MANIFEST),
-            authorization: self.authorization.as_ref(),
+            blob: self.manifest_types.is_none().then_some(self.digest()),
+            accept: self.manifest_types.as_ref(),
+            authorization: self.credential.authorization.as_ref(),
+            credential: Some(&self.credential),
             whole: self.whole,
             hops: &self.hops,
             ..Call::default()

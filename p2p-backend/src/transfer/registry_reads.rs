@@ -25,7 +25,7 @@ use super::{Driver, DriverState};
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
-use crate::proxy::request::is_repo;
+use crate::origin::Origin;
 use nydus_registry::registry::head::length;
 
 /// Progress is reported to the scheduler after this many bytes.
@@ -73,23 +73,24 @@ pub(super) struct Body {
 impl Driver {
     pub(super) fn read(self: &Arc<Self>, state: &mut DriverState, request: ReadRequest) {
         let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
-        let (mut context, mut first) = (FetchContext::for_peers(access.clone()), None);
+        let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
+        let is_reachable = request.upstream == Upstream::Registry
+            || has_mirrors && self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
+        let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable) else {
+            return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
+        };
+        let mut first = None;
         for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
             let theirs = &reader.context;
             // A token goes only to the repository that its caller named.
             if theirs.access == access {
-                (context.key, context.authorization) = (theirs.key, theirs.authorization.clone());
+                (context.key, context.credential) = (theirs.key, theirs.credential.clone());
             }
             if theirs.hops.len() > context.hops.len() {
                 context.hops.clone_from(&theirs.hops);
             }
             (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
             first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
-        }
-        let is_reachable = request.upstream == Upstream::Registry
-            || self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
-        if !is_reachable || !is_repo(context.call().repo) {
-            return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
         }
         tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
         let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());

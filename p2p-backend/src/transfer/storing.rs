@@ -107,7 +107,7 @@ impl Driver {
 
     /// Compares a complete blob with its digest in the background, once.
     pub(super) fn verify(self: &Arc<Self>, pin: &Pin) {
-        if pin.wants_proof() {
+        if pin.has_check() && pin.wants_proof() {
             let (own, pin) = (self.clone(), pin.clone());
             self.tasks.spawn_blocking(move || _ = own.verify_now(&pin));
         }

@@ -34,6 +34,10 @@ impl Driver {
     fn tend_once(&self, before: Condition) -> Condition {
         let condition = self.store.tend(before);
         self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
+        if condition == Condition::Restored {
+            self.documents.load();
+        }
+        self.documents.trim();
         if let Some(identity) = self.identity.as_ref().filter(|_| condition == Condition::Restored) {
             if let Err(error) = identity.save_again() {
                 tracing::warn!(%error, "could not save the node identity; the next start makes a new one");

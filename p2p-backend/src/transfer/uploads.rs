@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use nydus_scheduler::port::IncomingId;
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::{Event, Object, Peer};
@@ -13,7 +15,7 @@ use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
-use crate::cluster::{BrokenOff, Parts, PeerHandler, Record};
+use crate::cluster::{BrokenOff, DocumentRequest, Parts, PeerHandler, Record};
 use nydus_scheduler::wire::Message as _;
 
 /// A peer that accepts no byte for this long counts as disconnected.
@@ -71,6 +73,16 @@ impl PeerHandler for Driver {
         Report::decode(report)
             .map(|report| self.feed(Event::Reported { from, report }))
             .map_err(|error| error.to_string())
+    }
+
+    fn asked_about_document(
+        &self,
+        from: Peer,
+        request: DocumentRequest,
+        body: Bytes,
+    ) -> BoxFuture<'static, Option<Bytes>> {
+        let own = self.me.upgrade();
+        async move { own?.answer_about_document(from, request, body).await }.boxed()
     }
 
     fn gossiped(&self, from: Peer, summary: &[u8]) {

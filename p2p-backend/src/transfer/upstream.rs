@@ -8,6 +8,7 @@
 mod error;
 mod link;
 mod probe;
+pub(crate) mod source;
 mod spool;
 mod stream;
 
@@ -19,14 +20,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_rafs::Digest;
 use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
 use crate::cache::store::Store;
 use crate::mirror::config::{Account, Config, ExtraConfig, canonical};
-use crate::mirror::metrics::{Metrics, SourceLabel};
-use crate::proxy::request::{HOPS, REGISTRY};
-use link::Link;
+use crate::mirror::metrics::{Metrics, NameLabel, SourceLabel};
+use crate::origin::{self, Origin};
+use link::{Link, Received};
 use nydus_registry::credentials::Credential;
 use nydus_registry::http::{Body, Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::head::{CONFIRM, length, no_blob};
@@ -38,6 +40,11 @@ pub use error::PrepareError;
 pub(crate) use error::{ErrorBody, UpstreamError};
 pub(crate) use probe::Anonymous;
 
+/// Names the registry that a request is for.
+pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
+/// The mirrors that a request has passed, for loop detection.
+pub(crate) const HOPS: &str = "x-shoal-hops";
+
 fn label(via: Upstream) -> SourceLabel {
     SourceLabel { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
 }
@@ -46,15 +53,19 @@ fn label(via: Upstream) -> SourceLabel {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
-    /// The configured registry.
+    /// The configured registry, or source.
     pub(crate) registry: &'a str,
     /// The repository, or empty.
     pub(crate) repo: &'a str,
-    /// Path and query, from `/v2/` on.
+    /// Path and query at the registry.
     pub(crate) path: &'a str,
+    /// The blob at that path, if it is one.
+    pub(crate) blob: Option<Digest>,
     pub(crate) range: Option<Range<u64>>,
     pub(crate) accept: Option<&'a HeaderValue>,
     pub(crate) authorization: Option<&'a HeaderValue>,
+    /// All of it, for a source.
+    pub(crate) credential: Option<&'a origin::Credential>,
     /// Whether the caller wants the whole blob, which has a longer first-byte timeout.
     pub(crate) whole: bool,
     /// Whether to accept the whole blob from a registry that ignores the range.
@@ -67,12 +78,6 @@ pub(crate) struct Call<'a> {
     pub(crate) confirms: bool,
     /// The mirrors that the request came through.
     pub(crate) hops: &'a [String],
-}
-
-impl Call<'_> {
-    fn is_blob(&self) -> bool {
-        self.path.contains("/blobs/")
-    }
 }
 
 /// A successful answer; [`Upstreams::next`] gives its body.
@@ -196,6 +201,18 @@ impl Upstreams {
             places.extend(place.map(|place| (place, name.clone())));
             registries.insert(name, link);
         }
+        for source in &extra.sources {
+            let Ok(url) = source.url() else { continue };
+            let options = ClientOptions {
+                tls: Tls { skip_verify: source.skip_verify, ca_cert_files: source.ca_files.clone() },
+                timeouts: limits(times.first_byte_registry),
+                ..ClientOptions::default()
+            };
+            let name = format!("source {}", source.name);
+            let mut link = Link::new(name.clone(), client(&name, &url, options)?, true, false);
+            link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
+            registries.insert(Origin::upstream_of(&source.name), link);
+        }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
         let (spools, streams) = (Spools::new(store), Streams::default());
         let whole_blob = extra.whole_blob;
@@ -245,7 +262,7 @@ impl Upstreams {
     pub(crate) fn name<'a>(&'a self, via: Upstream, registry: &'a str) -> &'a str {
         match via {
             Upstream::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
-            Upstream::Registry => registry,
+            Upstream::Registry => self.registries.get(registry).map_or(registry, |link| &link.name),
         }
     }
 
@@ -267,9 +284,8 @@ impl Upstreams {
     /// registry sends the whole blob.
     pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let link = self.link(via, call.registry)?;
-        let parted = call.is_blob() && call.method == Method::GET;
-        let digest = call.path.rsplit('/').next().unwrap_or_default();
-        let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", link.name), range));
+        let blob = call.blob.filter(|_| call.method == Method::GET);
+        let part = blob.zip(call.range.clone()).map(|(digest, range)| (format!("{} {digest}", link.name), range));
         if let Some((name, range)) = &part
             && let Some(whole) =
                 self.spools.find(name).filter(|whole| whole.is_authorized(call.path, call.authorization))
@@ -279,13 +295,7 @@ impl Upstreams {
         if let Some(part) = part.as_ref().and_then(|(name, range)| self.streams.resume(name, call, range)) {
             return partial(part.size, part.left.clone(), Source::Streamed(part.into()), call);
         }
-        let request = self.request(via, link, call).await;
-        let answer = match request {
-            Ok(request) if call.is_blob() && call.method == Method::GET => Box::pin(link.client.fetch(&request)).await,
-            Ok(request) => Box::pin(self.follow(link, &request)).await,
-            Err(error) => Err(error),
-        };
-        let answer = answer.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let answer = self.open(via, link, call).await.map_err(|error| self.failed(via, link, call.path, error))?;
         let (status, headers) = (answer.status(), answer.headers().clone());
         let body = Source::Wire(link.client.http().body(answer));
         let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
@@ -294,6 +304,27 @@ impl Upstreams {
             Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
             _ => Ok(answer),
         }
+    }
+
+    async fn open(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<reqwest::Response, UpstreamError> {
+        if let Some(reader) = link.files.get() {
+            let read = reader.upgrade().zip(source::file_read(call));
+            let (reader, read) = read.ok_or_else(|| link.invalid("is read only in ranges, while the mirror runs"))?;
+            return reader.open(read).await;
+        }
+        let answer = match self.request(via, link, call).await {
+            Ok(request) if call.blob.is_some() && call.method == Method::GET => {
+                Box::pin(link.client.fetch(&request)).await
+            }
+            Ok(request) => Box::pin(self.follow(link, &request)).await,
+            Err(error) => Err(error),
+        };
+        answer.map_err(|error| UpstreamError::of(&link.name, error))
+    }
+
+    /// Returns the counters of the bytes that come from `link`.
+    fn received(&self, via: Upstream, link: &Link) -> Received {
+        Received(self.metrics.bytes.get_or_create(&label(via)).clone(), link.received.clone())
     }
 
     /// Spools a whole blob that was sent instead of `range`.
@@ -314,7 +345,7 @@ impl Upstreams {
             return Ok(answer);
         }
         let Source::Wire(mut body) = answer.body else { return Ok(answer) };
-        let counter = self.metrics.bytes.get_or_create(&label(answer.via)).clone();
+        let counter = self.received(answer.via, link);
         let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
             Ok(spool) => spool,
             Err(size) => {
@@ -424,7 +455,7 @@ impl Upstreams {
         };
         match body.next().await {
             Ok(Some(bytes)) => {
-                self.metrics.bytes.get_or_create(&label(answer.via)).inc_by(bytes.len() as u64);
+                self.received(answer.via, link).inc_by(bytes.len() as u64);
                 Ok(Some(bytes))
             }
             Ok(None) => Ok(None),

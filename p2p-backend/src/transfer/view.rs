@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::Driver;
+use crate::cache::lock;
 use crate::cluster::Table;
 use crate::cluster::member::{Member, Standing};
 use nydus_scheduler::port::Event;
@@ -52,6 +53,7 @@ impl Driver {
                 nydus_scheduler::Member { peer: member.peer(), zone: zone(&member.zone), since, home }
             };
             view = Arc::new(view.next(members.iter().map(member).collect(), now));
+            *lock(&self.view) = view.clone();
             let settles = view.settles(now);
             if let Some(node) = self.node() {
                 node.forget(&members);

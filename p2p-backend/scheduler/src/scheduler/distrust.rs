@@ -2,7 +2,7 @@
 
 use crate::catalog::{BlobSize, Finding};
 use crate::download::{Accepts, Backoff, RETRY, Received};
-use crate::grid::{Object, Pieces};
+use crate::grid::{Check, Object, Pieces};
 use crate::place::Place;
 use crate::port::{Command, Failure, Misbehavior, Order, OutgoingId, Reader};
 use crate::protocol::{PieceAttestation, RequestMode, Sum, Urgency};
@@ -91,7 +91,12 @@ impl Scheduler {
     }
 
     pub(super) fn apply_finding(&mut self, finding: &Finding, at: Place) {
-        if let Finding::Guilty(peer, misbehavior) = *finding {
+        if *finding != Finding::Consistent && at.object.check() == Check::None {
+            // Its origin may have changed it without a new validator, so no peer is to blame, and no peer's piece is of use.
+            let blob = self.catalog.get(at.object);
+            let attested: Vec<u32> = blob.have().iter().filter(|piece| !blob.is_proved(*piece)).collect();
+            attested.into_iter().for_each(|piece| self.replace(at.object.at(piece), Accepts::RegistryOnly));
+        } else if let Finding::Guilty(peer, misbehavior) = *finding {
             self.quarantine(peer, misbehavior, at);
         }
     }

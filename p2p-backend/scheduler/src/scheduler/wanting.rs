@@ -54,6 +54,8 @@ impl Scheduler {
             }
             if let Some(download) = self.begin(at, urgency, order) {
                 download.add_reader(want, terms);
+                // After a mismatch of the whole, peers would bring the same bytes again.
+                let registry_only = registry_only || terms.no_mirror;
                 download.restrict(if registry_only { Accepts::RegistryOnly } else { Accepts::AnyPeer });
             }
         }

@@ -31,7 +31,7 @@ impl Store {
     pub(crate) fn describe(&self) -> Cache {
         let blobs = self.list().into_iter().map(|(digest, blob, _)| (digest.to_string(), blob)).collect();
         let (path, disk) = (self.data_dir.path.clone(), self.measure().disk);
-        Cache { path, limits: self.limits, disk, used: self.used(), blobs }
+        Cache { path, limits: self.limits, disk, used: self.used(), blobs, sources: BTreeMap::new() }
     }
 
     /// Returns the cached bytes of a blob. That is no read of it.

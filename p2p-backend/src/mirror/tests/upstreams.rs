@@ -82,7 +82,8 @@ async fn corrupt_mirror_fails_digest_check() {
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
-    assert!(node.whole(&path).await != content, "undetectable until the blob is complete");
+    let answer = node.get(&path).header("Range", "bytes=0-").send().await.unwrap();
+    assert!(answer.bytes().await.is_err(), "the end of a wrong blob is held back");
     node.until("nydus_p2p_refuted_blobs_total", 1).await;
     assert!(node.whole(&path).await == content, "its bytes are gone and it is not asked again for this blob");
     node.until("nydus_p2p_finished_blobs_total", 1).await;

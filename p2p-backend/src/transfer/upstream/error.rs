@@ -41,7 +41,7 @@ pub(crate) enum ErrorBody {
 }
 
 /// Why an upstream request failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum UpstreamError {
     /// Access denied, or not found.
     #[error("{by} returned {status}")]
@@ -69,7 +69,7 @@ pub(crate) enum UpstreamError {
 
 impl UpstreamError {
     /// Classifies `error` from the upstream named `by`.
-    pub(super) fn of(by: &str, error: RegistryError) -> Self {
+    pub(crate) fn of(by: &str, error: RegistryError) -> Self {
         let by = by.to_owned();
         match error {
             RegistryError::Refused(refusal) => match refusal.status.as_u16() {

@@ -1,9 +1,12 @@
 //! One upstream: its client and its health.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use prometheus_client::metrics::counter::Counter;
+
 use super::UpstreamError;
+use super::source::FileReader;
 use nydus_registry::registry::Client;
 
 /// Backoff for an unreachable mirror.
@@ -11,7 +14,17 @@ const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 /// Log throttle per upstream: during an outage every request fails.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A mirror or registry that is configured.
+/// Counts received bytes: by the kind of upstream, and for a source by its name.
+#[derive(Debug)]
+pub(super) struct Received(pub(super) Counter, pub(super) Option<Counter>);
+
+impl Received {
+    pub(super) fn inc_by(&self, bytes: u64) {
+        self.1.iter().chain([&self.0]).for_each(|counter| _ = counter.inc_by(bytes));
+    }
+}
+
+/// A mirror, registry or source that is configured.
 #[derive(Debug)]
 pub(super) struct Link {
     /// As shown in logs.
@@ -21,6 +34,9 @@ pub(super) struct Link {
     pub(super) trusted: bool,
     /// Uses a configured account for callers without credentials.
     pub(super) lends: bool,
+    /// Both only for a source.
+    pub(super) files: OnceLock<Weak<dyn FileReader>>,
+    pub(super) received: Option<Counter>,
     /// The end of the backoff.
     unreachable_until: Mutex<Option<Instant>>,
     /// When a failure was last logged.
@@ -29,7 +45,8 @@ pub(super) struct Link {
 
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
-        Self { name, client, trusted, lends, unreachable_until: Mutex::default(), last_logged: Mutex::default() }
+        let (files, received, unreachable_until, last_logged) = Default::default();
+        Self { name, client, trusted, lends, files, received, unreachable_until, last_logged }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {

@@ -38,7 +38,7 @@ impl Upstreams {
         let answer = async {
             let mut request = self.request(Upstream::Registry, link, &head).await?;
             request.who = AuthIdentity::Ours;
-            if !call.is_blob() {
+            if call.blob.is_none() {
                 return self.follow(link, &request).await;
             }
             // Only authorized callers are redirected, to a target that is signed for GET.
@@ -163,7 +163,7 @@ impl Upstreams {
             // Object stores refuse HEAD with a signature for GET; only GET shows whether the caller is denied.
             Some(400 | 403 | 405 | 406 | 501) => Ok(HeadResult::Inconclusive),
             // Pull-through caches answer HEAD only for blobs that they have already fetched.
-            Some(404) if call.is_blob() => Ok(HeadResult::Inconclusive),
+            Some(404) if call.blob.is_some() => Ok(HeadResult::Inconclusive),
             _ => Err(self.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
         }
     }

@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use http::HeaderValue;
 use nydus_registry::http::Body;
-use prometheus_client::metrics::counter::Counter;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Call;
+use super::link::Received;
 use crate::cache::lock;
 
 /// How long a response waits for its next range.
@@ -42,7 +42,7 @@ struct Cursor {
     /// The offset of `buffered`.
     at: u64,
     buffered: Bytes,
-    received: Counter,
+    received: Received,
     used: Instant,
 }
 
@@ -97,7 +97,7 @@ impl Streams {
         call: &Call<'_>,
         range: &Range<u64>,
         (body, size): (Body, u64),
-        received: Counter,
+        received: Received,
     ) -> Part {
         let cursor = ready(Cursor { body, at: 0, buffered: Bytes::new(), received, used: Instant::now() });
         let mut tail = Tail { size, from: 0, cursor };

@@ -1,4 +1,4 @@
-//! `nydusctl cache ls`: both caches by image.
+//! `nydusctl cache ls`: both caches by image and source.
 
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
@@ -43,7 +43,8 @@ pub(super) fn run(survey: &Survey) -> Outcome {
 
 fn list(survey: &Survey, now: u64) -> Outcome {
     let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
-    let owned: BTreeSet<&String> = survey.images.iter().flat_map(|image| &image.blobs).collect();
+    let owned: BTreeSet<&String> =
+        survey.images.iter().map(|image| &image.blobs).chain(survey.sources.values()).flatten().collect();
     let mut others: Vec<_> = all.difference(&owned).map(|id| (*id, Cached::of(survey, [*id]))).collect();
     others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
     let total = Cached::of(survey, all.iter().copied());
@@ -69,6 +70,12 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             "containers": image.containers, "snapshots": image.snapshots, "blobs": image.blobs,
         }));
     }
+    let mut sources = Vec::new();
+    for (name, blobs) in &survey.sources {
+        let cached = Cached::of(survey, blobs);
+        rows.push(blobs_row(&format!("source {name} ({})", count(blobs.len() as u64, "file")), &cached));
+        sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
+    }
     let owner = if survey.hidden_images { "no known image" } else { "no image" };
     let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
     rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {id:.12} ({owner})"), cached)));
@@ -86,6 +93,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     let cache = |Cache { kind, path, used, limits, disk, .. }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
     let json = json!({
         "images": images,
+        "sources": sources,
         "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
         "total": total,
         "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
@@ -142,5 +150,14 @@ nydusd  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /nydusd
 mirror  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /mirror";
         assert_eq!(listed.text, expected);
         assert_eq!(listed.json["total"]["mirror"], 5 << 20);
+    }
+
+    #[test]
+    fn files_count_for_their_source() {
+        let mut survey = Survey::example(&[("one:1", "abc", 0)]);
+        survey.sources.insert("hub".into(), ["d", "e"].map(|blob| blob.repeat(64)).into());
+        let listed = list(&survey, 1300);
+        assert!(listed.text.contains("source hub (2 files)") && !listed.text.contains("no image"), "{}", listed.text);
+        assert_eq!(listed.json["sources"][0]["mirror"], 2 << 20);
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Survey {
     pub(super) images: Vec<Image>,
     /// nydusd's directories, then the mirror's.
     pub(super) caches: Vec<Cache>,
+    /// The blobs that are files of each of the mirror's sources.
+    pub(super) sources: BTreeMap<String, BTreeSet<String>>,
     pub(super) notes: Vec<Note>,
     /// The number of programs that answered.
     pub(super) answered: usize,
@@ -332,7 +334,8 @@ impl Survey {
     async fn ask_mirror(&mut self, dir: &Path) {
         let (client, at) = (Client::new(dir.join(control::SOCKET)), dir.display());
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(control::Cache { path, limits, disk, used, blobs }) => {
+            Ok(control::Cache { path, limits, disk, used, blobs, sources }) => {
+                self.sources = sources;
                 let report = |blob: control::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
                 let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
                 let servers = vec![Server { client: client.with_timeout(Duration::MAX), blobs: BTreeSet::new() }];

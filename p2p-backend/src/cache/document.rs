@@ -1,0 +1,135 @@
+//! A document: a small answer of a source that is not read in pieces, such as a revision, a tree, a page or the headers of a file.
+//!
+//! ```text
+//!     magic "shoaldc1" | head (postcard) | body | table
+//! ```
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use nydus_rafs::Digest;
+use nydus_scheduler::Object;
+use serde::{Deserialize, Serialize};
+
+const MAGIC: &[u8; 8] = b"shoaldc1";
+/// The largest body that is taken from a source.
+pub(crate) const MAX_BODY: usize = 32 << 20;
+/// The largest document, with longer links and its table.
+pub(crate) const MAX_DOCUMENT: usize = 4 * MAX_BODY;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Document {
+    pub(crate) head: Head,
+    pub(crate) body: Bytes,
+    /// What the front end looks up in it: lines of fields that are separated by tabs, the first being the key.
+    pub(crate) table: Bytes,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Head {
+    /// Seconds since 1970.
+    pub(crate) fetched: u64,
+    pub(crate) source: String,
+    /// It was given to an anonymous caller.
+    pub(crate) is_public: bool,
+    /// It changes only with the rights to it.
+    pub(crate) is_immutable: bool,
+    /// It never serves during an outage.
+    pub(crate) is_refusal: bool,
+    pub(crate) status: u16,
+    /// Names in lower case.
+    pub(crate) headers: Vec<(String, String)>,
+    /// Of the file that it describes.
+    pub(crate) object: Option<[u8; 32]>,
+    pub(crate) size: Option<u64>,
+}
+
+pub(crate) fn seconds_since_1970() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+impl Document {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let head = postcard::to_allocvec(&(&self.head, self.body.len())).expect("strings and numbers can be encoded");
+        [MAGIC, &head[..], &self.body, &self.table].concat()
+    }
+
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
+        let ((head, length), rest) = postcard::take_from_bytes::<(Head, usize)>(bytes.strip_prefix(MAGIC)?).ok()?;
+        let (body, table) = rest.split_at_checked(length)?;
+        Some(Self { head, body: bytes.slice_ref(body), table: bytes.slice_ref(table) })
+    }
+
+    /// Hashes what it says, without the time.
+    pub(crate) fn sum(&self) -> [u8; 32] {
+        let head = postcard::to_allocvec(&(self.head.status, self.head.object, self.head.size));
+        blake3::Hasher::new().update(&head.expect("numbers can be encoded")).update(&self.body).finalize().into()
+    }
+
+    /// Returns its age; none if the clock was set back.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        seconds_since_1970().checked_sub(self.head.fetched).map(Duration::from_secs)
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        StatusCode::from_u16(self.head.status).unwrap_or(StatusCode::BAD_GATEWAY)
+    }
+
+    /// Whether it concerns the source's health, and so is not kept.
+    pub(crate) fn is_failure(&self) -> bool {
+        matches!(self.head.status, 408 | 429 | 500..)
+    }
+
+    pub(crate) fn object(&self) -> Option<Object> {
+        self.head.object.map(|digest| Object(Digest(digest)))
+    }
+
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.head.headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+    }
+
+    pub(crate) fn header_value(&self, name: &str) -> Option<HeaderValue> {
+        self.header(name)?.parse().ok()
+    }
+
+    pub(crate) fn set_header(&mut self, name: &str, value: Option<String>) {
+        self.head.headers.retain(|(own, _)| own != name);
+        self.head.headers.extend(value.map(|value| (name.to_owned(), value)));
+    }
+
+    /// Returns the other fields of the table's line for `key`.
+    pub(crate) fn row(&self, key: &str) -> Option<Vec<&str>> {
+        let mut lines = std::str::from_utf8(&self.table).ok()?.lines();
+        lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('\t')).map(|rest| rest.split('\t').collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_is_stable() {
+        let head = Head {
+            fetched: 1_800_000_000,
+            source: "hub".into(),
+            is_public: true,
+            status: 200,
+            headers: vec![("etag".into(), "e".into())],
+            size: Some(5),
+            ..Head::default()
+        };
+        let bytes = Document { head, body: "body".into(), table: "ab\tx\na\ty\tz\n".into() }.encode();
+        assert_eq!(
+            bytes,
+            b"shoaldc1\x80\xa4\xa7\xda\x06\x03hub\x01\0\0\xc8\x01\x01\x04etag\x01e\0\x01\x05\x04bodyab\tx\na\ty\tz\n"
+        );
+        let document = Document::decode(&bytes.into()).unwrap();
+        assert_eq!(
+            (document.header("etag"), document.row("a"), document.row("b")),
+            (Some("e"), Some(vec!["y", "z"]), None)
+        );
+        assert_eq!(document.body, "body");
+    }
+}

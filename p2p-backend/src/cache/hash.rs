@@ -1,0 +1,70 @@
+//! The hash of a whole object, which its name states.
+
+use std::fmt;
+
+use nydus_rafs::Digest;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+
+/// Hashes an object from its first byte on.
+#[derive(Clone)]
+pub(crate) struct WholeHash {
+    context: Context,
+    digest: Digest,
+    left: u64,
+}
+
+impl WholeHash {
+    /// None for an object without a check.
+    pub(crate) fn new(digest: Digest, size: u64) -> Option<Self> {
+        let context = match Object(digest).check() {
+            Check::Sha256 => Context::new(&SHA256),
+            Check::Git => {
+                let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+                context.update(format!("blob {size}\0").as_bytes());
+                context
+            }
+            Check::None => return None,
+        };
+        Some(Self { context, digest, left: size })
+    }
+
+    /// Hashes the next bytes. Returns false if they are the last ones, and the object is not the named one.
+    pub(crate) fn update(&mut self, bytes: &[u8]) -> bool {
+        self.context.update(bytes);
+        self.left = self.left.saturating_sub(bytes.len() as u64);
+        // Both kinds of name end with the hash.
+        self.left > 0 || self.digest.0.ends_with(&self.so_far())
+    }
+
+    /// Returns the hash of the bytes up to here.
+    pub(crate) fn so_far(&self) -> Vec<u8> {
+        self.context.clone().finish().as_ref().to_vec()
+    }
+}
+
+impl fmt::Debug for WholeHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WholeHash").field("digest", &self.digest).field("left", &self.left).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_selects_hash() {
+        // From `printf hello | git hash-object --stdin`.
+        let git = Object::git(hex::decode("b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0").unwrap().try_into().unwrap());
+        for digest in [git.0, nydus_rafs::Algorithm::Sha256.digest(b"hello")] {
+            for (end, matches) in [(b"llo", true), (b"lla", false)] {
+                let mut hash = WholeHash::new(digest, 5).unwrap();
+                assert!(hash.update(b"he"));
+                assert_eq!(hash.update(end), matches);
+            }
+        }
+        assert!(WholeHash::new(Object::unchecked(b"a URL and its ETag").0, 5).is_none());
+    }
+}

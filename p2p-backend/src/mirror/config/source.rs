@@ -1,0 +1,150 @@
+//! The `[[source]]` entries.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nydus_registry::http::Reach;
+use nydus_registry::text::without_userinfo;
+use serde::Deserialize;
+use url::Url;
+
+use super::ConfigError;
+use crate::quantity::duration;
+
+/// A name is part of every origin, whose length is limited.
+const MAX_NAME: usize = 40;
+
+/// The protocol of a source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Kind {
+    HuggingFace,
+    PyPi,
+    Files,
+}
+
+/// A hub, index or file server that callers may name.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SourceConfig {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    url: String,
+    #[serde(default)]
+    pub(crate) skip_verify: bool,
+    #[serde(default)]
+    pub(crate) ca_files: Vec<PathBuf>,
+    /// How long public documents serve during an outage.
+    #[serde(default = "a_month", deserialize_with = "duration")]
+    pub(crate) offline: Duration,
+    pub(crate) lend: Option<Lend>,
+}
+
+/// The account for callers without a credential.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Lend {
+    pub(crate) username: Option<String>,
+    pub(crate) password_file: PathBuf,
+    pub(crate) s3_region: Option<String>,
+    /// Also on `pod_listen`.
+    #[serde(default)]
+    pub(crate) pods: bool,
+}
+
+fn a_month() -> Duration {
+    Duration::from_secs(30 * 24 * 3600)
+}
+
+impl SourceConfig {
+    /// Returns its URL, which ends with a slash.
+    pub(crate) fn url(&self) -> Result<Url, ConfigError> {
+        let wrong = |why: &str| self.error("url", &format!("`{}` {why}", without_userinfo(&self.url)));
+        let url = Url::parse(self.url.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let mut url = url.ok_or_else(|| wrong("is not http://host[:port][/path] or https://host[:port][/path]"))?;
+        if !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some() {
+            return Err(self.error("url", "give no user, query or fragment; an account belongs into [source.lend]"));
+        }
+        if !Reach::NotLinkLocal.covers_url(&url) {
+            return Err(wrong("is a link-local address, which is never asked"));
+        }
+        let is_bare_index = self.kind == Kind::PyPi && url.path() == "/" && !self.url.ends_with("/.");
+        let path = if is_bare_index { "/simple" } else { url.path().trim_end_matches('/') };
+        url.set_path(&format!("{path}/"));
+        Ok(url)
+    }
+
+    fn error(&self, key: &str, reason: &str) -> ConfigError {
+        ConfigError::Value { key: format!("source.{key}"), reason: format!("of source {:?}: {reason}", self.name) }
+    }
+}
+
+pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
+    let mut names = BTreeSet::new();
+    for source @ SourceConfig { name, .. } in sources {
+        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let is_word = name.bytes().all(|byte| is_plain(byte) || b"._-".contains(&byte));
+        if !is_word || !name.bytes().next().is_some_and(is_plain) || name.len() > MAX_NAME {
+            let fix = format!("give up to {MAX_NAME} of a-z, 0-9, `.`, `_` and `-`, beginning with a letter or digit");
+            return Err(source.error("name", &fix));
+        }
+        if !names.insert(name) {
+            return Err(source.error("name", "it is configured twice; rename one"));
+        }
+        source.url()?;
+        if let Some(Lend { s3_region: Some(_), username, .. }) = &source.lend
+            && (username.is_none() || source.kind != Kind::Files)
+        {
+            return Err(
+                source.error("lend.s3_region", "it needs kind = \"files\", and the access key id as `username`")
+            );
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::mirror::ExtraConfig;
+
+    fn url_of(name: &str, kind: &str, url: &str, more: &str) -> Result<String, String> {
+        let text = format!("[[source]]\nname = {name:?}\nkind = {kind:?}\nurl = {url:?}\n{more}");
+        let extra = ExtraConfig::parse(&text, Path::new("x")).map_err(|error| error.to_string())?;
+        Ok(extra.sources[0].url().unwrap().into())
+    }
+
+    #[test]
+    fn urls_end_with_slash_and_bare_index_is_simple() {
+        for (kind, written, meant) in [
+            ("huggingface", "https://hub.example", "https://hub.example/"),
+            ("files", "http://h:81/a/b", "http://h:81/a/b/"),
+            ("pypi", "https://index.example/", "https://index.example/simple/"),
+            ("pypi", "https://index.example/.", "https://index.example/"),
+            ("pypi", "https://index.example/whl/cpu", "https://index.example/whl/cpu/"),
+        ] {
+            assert_eq!(url_of("a", kind, written, "").unwrap(), meant);
+        }
+    }
+
+    #[test]
+    fn errors_name_key_and_hide_secrets() {
+        let twice = "[[source]]\nname = \"a\"\nkind = \"files\"\nurl = \"http://h\"";
+        for (name, kind, url, more, expected) in [
+            ("A b", "files", "http://h", "", "source.name"),
+            ("..", "files", "http://h", "", "source.name"),
+            ("a", "files", "http://h", twice, "twice"),
+            ("a", "npm", "http://h", "", "huggingface"),
+            ("a", "files", "s3://bucket", "", "https://host"),
+            ("a", "files", "http://u:secret@h", "", "[source.lend]"),
+            ("a", "files", "http://h/?secret", "", "[source.lend]"),
+            ("a", "files", "http://169.254.0.1", "", "link-local"),
+            ("a", "files", "http://h", "[source.lend]\npassword_file = \"p\"\ns3_region = \"r\"", "access key id"),
+        ] {
+            let error = url_of(name, kind, url, more).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Where an object can be read, and with which credential. Front ends make these; `transfer` and peers pass them on.
+//!
+//! | text between peers | origin |
+//! | --- | --- |
+//! | `HOST/REPOSITORY` | a repository of a registry |
+//! | `@NAME/LOCATOR` | a file of a source. No registry's name begins with `@`, so a release without sources refuses it |
+
+use std::fmt;
+use std::sync::Arc;
+
+use http::HeaderValue;
+use nydus_rafs::Digest;
+
+/// It never holds a token or a signature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin<'a> {
+    Registry {
+        registry: &'a str,
+        repo: &'a str,
+    },
+    /// The locator is a path that only the source's front end understands.
+    Source {
+        name: &'a str,
+        locator: &'a str,
+    },
+}
+
+impl<'a> Origin<'a> {
+    pub(crate) fn parse(text: &'a str) -> Self {
+        let (upstream, rest) = text.split_once('/').unwrap_or_default();
+        match upstream.strip_prefix('@') {
+            Some(name) => Self::Source { name, locator: rest },
+            None => Self::Registry { registry: upstream, repo: rest },
+        }
+    }
+
+    /// Returns the name of a source among the upstreams.
+    pub(crate) fn upstream_of(source: &str) -> String {
+        format!("@{source}")
+    }
+
+    /// Returns the path of a blob at its upstream; none if a peer has named a malformed repository.
+    pub(crate) fn blob_path(&self, digest: &Digest) -> Option<String> {
+        match self {
+            Self::Registry { repo, .. } => is_repo(repo).then(|| format!("/v2/{repo}/blobs/sha256:{digest}")),
+            Self::Source { locator, .. } => Some((*locator).to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for Origin<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Registry { registry, repo } => write!(f, "{registry}/{repo}"),
+            Self::Source { name, locator } => write!(f, "@{name}/{locator}"),
+        }
+    }
+}
+
+/// What an origin is shown on behalf of a caller. The default is anonymous.
+#[derive(Clone, Default)]
+pub(crate) struct Credential {
+    pub(crate) authorization: Option<HeaderValue>,
+    /// The query of a presigned URL.
+    pub(crate) query: Option<Arc<str>>,
+    /// The account that a source lends, in place of both.
+    pub(crate) is_lent: bool,
+}
+
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credential").finish_non_exhaustive()
+    }
+}
+
+/// Path components of lower-case letters and digits with `.`, `_`, `-` between them.
+pub(crate) fn is_repo(text: &str) -> bool {
+    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    text.len() <= 255
+        && text.split('/').all(|part| {
+            part.bytes().next().is_some_and(plain)
+                && part.bytes().last().is_some_and(plain)
+                && part.bytes().all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'))
+                && !part.contains("..")
+        })
+}

@@ -1,0 +1,49 @@
+//! The body of a response with bytes of an object.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::stream;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::upstream::UpstreamError;
+
+/// Waits for a reader's first bytes, at most for `limit`: an error before them can still become a status.
+pub(crate) async fn first_bytes(reader: &mut BlobReader, limit: Duration) -> Result<Option<Bytes>, Arc<UpstreamError>> {
+    tokio::time::timeout(limit, reader.next()).await.unwrap_or(Ok(None))
+}
+
+/// Streams `first` and the rest of `reader`, and counts them. It breaks off after `stall` without bytes, so that the caller tries another source.
+pub(crate) fn stream(
+    first: Option<Bytes>,
+    reader: BlobReader,
+    stall: Duration,
+    served: Vec<Counter>,
+    permit: OwnedSemaphorePermit,
+) -> Body {
+    let stall = reader.patience().map_or(stall, |patience| patience.max(stall));
+    Body::from_stream(stream::try_unfold(
+        (first, reader, served, permit),
+        move |(first, mut reader, served, permit)| async move {
+            let next = match first {
+                Some(bytes) => Some(bytes),
+                None => {
+                    let next = tokio::time::timeout(stall, reader.next()).await;
+                    let silent = || Err(Arc::new(UpstreamError::Silent { by: "every source".into(), limit: stall }));
+                    next.unwrap_or_else(|_| silent()).map_err(|error| {
+                    tracing::warn!(%error, path = reader.path(), missing = reader.left(), "response truncated: no source delivers the rest of the blob");
+                    std::io::Error::other(error.to_string())
+                })?
+                }
+            };
+            Ok::<_, std::io::Error>(next.map(|bytes| {
+                served.iter().for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
+                (bytes, (None, reader, served, permit))
+            }))
+        },
+    ))
+}

@@ -1,0 +1,127 @@
+//! The front ends for sources: model hubs, package indexes and file servers.
+//!
+//! A front end is one folder with two functions. `answer` serves a caller's request, and `resolve` asks the source which object a locator
+//! names. They share the rest: `lookup` for documents and outages, `download` for files, `relay` for what is passed through.
+
+mod client;
+mod download;
+mod failure;
+mod files;
+mod hub;
+mod index;
+mod lookup;
+mod path;
+mod relay;
+mod request;
+mod resume;
+mod source;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::response::Response;
+use http::Uri;
+use nydus_scheduler::AuthKeys;
+use tokio::sync::Semaphore;
+
+use crate::mirror::config::source::{Kind, SourceConfig};
+use crate::mirror::metrics::{Metrics, ResponseLabels};
+use crate::mirror::{Config, PrepareError};
+use crate::transfer::Driver;
+pub(crate) use client::Account;
+use failure::Failure;
+use request::Request;
+use resume::SentPrefixes;
+use source::Source;
+
+/// Maximum number of concurrent requests.
+const MAX_REQUESTS: usize = 1024;
+/// The first segment of each kind's routes, which also labels its metrics.
+const ROUTES: [(&str, Kind); 3] = [("hf", Kind::HuggingFace), ("pypi", Kind::PyPi), ("files", Kind::Files)];
+
+/// Where a request arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listener {
+    Node,
+    Pods,
+}
+
+/// The configured sources.
+#[derive(Debug)]
+pub(crate) struct Sources {
+    by_name: BTreeMap<String, Arc<Source>>,
+    requests: Arc<Semaphore>,
+    metrics: Arc<Metrics>,
+}
+
+/// Splits a path into its route, the source's name and the rest.
+fn route(path: &str) -> Option<((&'static str, Kind), &str, &str)> {
+    let mut parts = path.strip_prefix('/')?.splitn(3, '/');
+    let first = parts.next()?;
+    let route = ROUTES.into_iter().find(|(name, _)| *name == first)?;
+    Some((route, parts.next().unwrap_or_default(), parts.next().unwrap_or_default()))
+}
+
+impl Sources {
+    /// Blocks briefly.
+    pub(crate) fn new(
+        config: &Config,
+        sources: &[SourceConfig],
+        driver: &Arc<Driver>,
+        keys: AuthKeys,
+    ) -> Result<Arc<Self>, PrepareError> {
+        let sent = Arc::new(SentPrefixes::load(&config.data_dir));
+        let source = |entry: &SourceConfig| Ok((entry.name.clone(), Source::new(entry, config, driver, keys, &sent)?));
+        let by_name = sources.iter().map(source).collect::<Result<_, PrepareError>>()?;
+        Ok(Arc::new(Self {
+            by_name,
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            metrics: driver.metrics.clone(),
+        }))
+    }
+
+    pub(crate) fn serves(uri: &Uri) -> bool {
+        route(uri.path()).is_some()
+    }
+
+    pub(crate) async fn answer(self: Arc<Self>, request: axum::extract::Request, listener: Listener) -> Response {
+        // Without the query, which may be a signature.
+        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let answer = self.respond(request, listener).await.unwrap_or_else(|failure| {
+            tracing::debug!(%method, path, %failure, "refused");
+            failure.answer()
+        });
+        let kind = route(&path).map_or("refused", |((name, _), ..)| name);
+        self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
+        answer
+    }
+
+    async fn respond(&self, request: axum::extract::Request, listener: Listener) -> Result<Response, Failure> {
+        let (parts, body) = request.into_parts();
+        let ((_, kind), name, rest) = route(parts.uri.path()).ok_or(Failure::Route)?;
+        let source = self.by_name.get(name).filter(|source| source.kind == kind);
+        let source = source.ok_or_else(|| Failure::Source(name.to_owned()))?;
+        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        let request = Request::new(&parts, rest, source.client.lends(listener))?;
+        match kind {
+            Kind::HuggingFace => Box::pin(hub::answer(source, &request, body, permit)).await,
+            _ if !request.is_read() => Err(Failure::Method),
+            Kind::PyPi => Box::pin(index::answer(source, &request, permit)).await,
+            Kind::Files => Box::pin(files::answer(source, &request, permit)).await,
+        }
+    }
+}
+
+/// Parses arbitrary bytes as each thing that sources, their callers and peers send. For fuzzing only.
+pub(crate) fn read_documents(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Some(path) = path::canonical(&text) {
+        assert_eq!(path::canonical(&path).as_ref(), Some(&path), "not canonical");
+        let base = url::Url::parse("http://source.example/base/").expect("a URL");
+        assert_eq!(path::below(&base, &path).path(), format!("/base/{path}"), "a path leaves its source");
+        hub::read_route(&path);
+    }
+    hub::read_tree(bytes);
+    index::read_page(bytes);
+    crate::cache::document::Document::decode(&bytes.to_vec().into()).inspect(|document| drop(document.row("a")));
+}

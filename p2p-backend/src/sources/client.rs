@@ -1,0 +1,290 @@
+//! HTTP requests to one source. A credential goes only to the scheme, host and port of the source's URL.
+
+use std::io::Read as _;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use bytes::Bytes;
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_registry::input;
+use nydus_registry::registry::head::{content_range, length};
+use nydus_registry::registry::{Client, is_redirect};
+use prometheus_client::metrics::counter::Counter;
+use reqwest::Response;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use url::Url;
+
+use super::Listener;
+use super::files::s3::S3Key;
+use crate::cache::document::{Document, Head, MAX_BODY};
+use crate::mirror::PrepareError;
+use crate::mirror::config::source::{Lend, SourceConfig};
+use crate::origin::Credential;
+use crate::transfer::upstream::UpstreamError;
+
+/// The headers of a source that its documents keep, and callers get.
+pub(super) const KEPT_HEADERS: [&str; 12] = [
+    "content-type",
+    "content-disposition",
+    "etag",
+    "last-modified",
+    "www-authenticate",
+    "retry-after",
+    "ratelimit",
+    "ratelimit-policy",
+    "x-error-code",
+    "x-error-message",
+    "x-repo-commit",
+    "x-pypi-last-serial",
+];
+const MAX_REDIRECTS: usize = 10;
+const MAX_ERROR_BODY: usize = 4096;
+/// So many documents beyond so many bytes are received at once.
+const LARGE: (usize, usize) = (4, 2 << 20);
+
+/// A lent account.
+pub(crate) enum Account {
+    Header(HeaderValue),
+    S3(S3Key),
+}
+
+impl Account {
+    /// Reads its password. Blocks.
+    pub(crate) fn of(source: &SourceConfig) -> Result<Option<Self>, PrepareError> {
+        let Some(Lend { username, password_file, s3_region, .. }) = &source.lend else { return Ok(None) };
+        let read = || {
+            let text = input::read_text(password_file, input::MAX_CONFIG)?;
+            let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
+            let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
+            let header = match (username, s3_region) {
+                (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(id, password, region))),
+                (Some(user), None) => {
+                    format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}")))
+                }
+                (None, _) => format!("Bearer {password}"),
+            };
+            let mut header = HeaderValue::try_from(header).map_err(std::io::Error::other)?;
+            header.set_sensitive(true);
+            Ok(Self::Header(header))
+        };
+        let of = source.name.clone();
+        read().map(Some).map_err(|source| PrepareError::Password { of, path: password_file.clone(), source })
+    }
+}
+
+pub(super) struct SourceClient {
+    pub(super) name: String,
+    /// It ends with a slash.
+    pub(super) url: Url,
+    pub(super) client: Client,
+    /// Bytes of bodies.
+    pub(super) received: Counter,
+    account: Option<Account>,
+    lends_to_pods: bool,
+    large: Arc<Semaphore>,
+}
+
+/// A request before its credential is added.
+#[derive(Debug, Clone)]
+pub(super) struct Outgoing {
+    pub(super) method: Method,
+    pub(super) url: Url,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Option<Bytes>,
+}
+
+impl Outgoing {
+    pub(super) fn new(method: Method, url: Url) -> Self {
+        let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
+        Self { method, url, headers, body: None }
+    }
+
+    pub(super) fn with(mut self, name: http::HeaderName, value: Option<HeaderValue>) -> Self {
+        value.map(|value| self.headers.insert(name, value));
+        self
+    }
+}
+
+/// A document as the source sent it.
+pub(super) struct Received {
+    pub(super) document: Document,
+    pub(super) headers: HeaderMap,
+    /// After redirects.
+    pub(super) url: Url,
+    _turn: Option<OwnedSemaphorePermit>,
+}
+
+/// Returns the status and the kept headers of a response.
+pub(super) fn describe(response: &Response) -> Document {
+    let status = response.status().as_u16();
+    let kept = KEPT_HEADERS.iter().flat_map(|name| {
+        let values = response.headers().get_all(*name).iter();
+        values.filter_map(|value| Some(((*name).to_owned(), value.to_str().ok()?.to_owned())))
+    });
+    Document {
+        head: Head { status, is_refusal: status >= 400, headers: kept.collect(), ..Head::default() },
+        ..Document::default()
+    }
+}
+
+/// Returns where a response redirects to.
+pub(super) fn location(response: &Response) -> Option<Url> {
+    let location = response.headers().get(LOCATION).filter(|_| is_redirect(response.status()))?;
+    let url = response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()?;
+    matches!(url.scheme(), "http" | "https").then_some(url)
+}
+
+impl SourceClient {
+    /// Blocks briefly.
+    pub(super) fn new(
+        config: &SourceConfig,
+        url: Url,
+        client: Client,
+        received: Counter,
+    ) -> Result<Self, PrepareError> {
+        let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
+        let (name, account, large) = (config.name.clone(), Account::of(config)?, Arc::new(Semaphore::new(LARGE.0)));
+        Ok(Self { name, url, client, received, account, lends_to_pods, large })
+    }
+
+    pub(super) fn lends(&self, listener: Listener) -> bool {
+        self.account.is_some() && (listener == Listener::Node || self.lends_to_pods)
+    }
+
+    /// Returns its name in messages.
+    pub(super) fn label(&self) -> String {
+        format!("source {}", self.name)
+    }
+
+    pub(super) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
+        UpstreamError::Invalid { by: self.label(), reason: reason.into() }
+    }
+
+    /// Sends a request and follows its redirects. An error status is no error here.
+    pub(super) async fn send(&self, request: Outgoing, credential: &Credential) -> Result<Response, UpstreamError> {
+        self.send_until(request, credential, |_| false).await
+    }
+
+    /// The same, but returns the first redirect that `suffices`.
+    pub(super) async fn send_until(
+        &self,
+        mut request: Outgoing,
+        credential: &Credential,
+        mut suffices: impl FnMut(&Response) -> bool,
+    ) -> Result<Response, UpstreamError> {
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.client.http().send(self.authorize(&request, credential)).await;
+            let response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
+            if !is_redirect(response.status()) {
+                return Ok(response);
+            }
+            request.url = location(&response).ok_or_else(|| self.invalid("redirects without an HTTP address"))?;
+            if suffices(&response) {
+                return Ok(response);
+            }
+        }
+        Err(self.invalid("redirects in a loop, or too often"))
+    }
+
+    fn authorize(&self, request: &Outgoing, credential: &Credential) -> reqwest::Request {
+        let mut sent = reqwest::Request::new(request.method.clone(), request.url.clone());
+        *sent.headers_mut() = request.headers.clone();
+        *sent.body_mut() = request.body.clone().map(Into::into);
+        if request.url.origin() == self.url.origin() {
+            let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
+            sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
+                Some(Account::S3(key)) => key.sign(&request.method, &request.url, SystemTime::now()),
+                Some(Account::Header(value)) => header(value),
+                None => credential.authorization.as_ref().map(header).unwrap_or_default(),
+            });
+        }
+        sent
+    }
+
+    /// Requests a document, and reads all of it.
+    pub(super) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
+        let response =
+            self.send(request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))), credential).await?;
+        let (mut document, headers, url) = (describe(&response), response.headers().clone(), response.url().clone());
+        let too_long = || {
+            self.invalid(format!(
+                "its answer exceeds the limit of {} MiB for a document; ask the source itself",
+                MAX_BODY >> 20
+            ))
+        };
+        if length(&headers).is_some_and(|length| length > MAX_BODY as u64) {
+            return Err(too_long());
+        }
+        let is_packed =
+            headers.get(CONTENT_ENCODING).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
+        let (mut body, mut all, mut turn) = (self.client.http().body(response), Vec::new(), None);
+        while let Some(bytes) = body.next().await.map_err(|error| UpstreamError::of(&self.label(), error.into()))? {
+            self.received.inc_by(bytes.len() as u64);
+            all.extend_from_slice(&bytes);
+            if all.len() > MAX_BODY {
+                return Err(too_long());
+            }
+            // Pages shrink to a sixth.
+            if turn.is_none() && all.len() > LARGE.1 / if is_packed { 6 } else { 1 } {
+                turn = self.large.clone().acquire_owned().await.ok();
+            }
+        }
+        if is_packed && !all.is_empty() {
+            let (packed, limit) = (std::mem::take(&mut all), MAX_BODY as u64 + 1);
+            let unpacked = flate2::read::MultiGzDecoder::new(&packed[..]).take(limit).read_to_end(&mut all);
+            if unpacked.map_err(|error| self.invalid(format!("its gzip encoding is broken: {error}")))? > MAX_BODY {
+                return Err(too_long());
+            }
+        }
+        if document.head.is_refusal {
+            all.truncate(MAX_ERROR_BODY);
+        }
+        document.body = all.into();
+        Ok(Received { document, headers, url, _turn: turn })
+    }
+
+    /// Returns the headers and the size of a file. It asks with HEAD where that may work, and else for one byte.
+    pub(super) async fn probe(&self, url: &Url, credential: &Credential) -> Result<Document, UpstreamError> {
+        // A signature is for GET, the caller's as well as that of a redirect.
+        if credential.query.is_none() {
+            let response = self.send(Outgoing::new(Method::HEAD, url.clone()), credential).await?;
+            let (status, size) = (response.status(), length(response.headers()).filter(|length| *length > 0));
+            if !(matches!(status.as_u16(), 400 | 403 | 405 | 406 | 501) || (status.is_success() && size.is_none())) {
+                return Ok(describe_file(&response, size));
+            }
+        }
+        let first_byte =
+            Outgoing::new(Method::GET, url.clone()).with(RANGE, Some(HeaderValue::from_static("bytes=0-0")));
+        let response = self.send(first_byte, credential).await?;
+        let mut document = match response.status() {
+            StatusCode::PARTIAL_CONTENT => {
+                describe_file(&response, content_range(response.headers()).and_then(|(_, total)| total))
+            }
+            StatusCode::RANGE_NOT_SATISFIABLE => {
+                return Ok(Document {
+                    head: Head { status: 200, size: Some(0), ..Head::default() },
+                    ..Document::default()
+                });
+            }
+            _ => describe_file(&response, length(response.headers())),
+        };
+        // A body that was read leaves the connection open.
+        if response.status() != StatusCode::OK {
+            let body = self.client.http().body(response).beginning(MAX_ERROR_BODY).await.0;
+            document.body = if document.head.is_refusal { body } else { Bytes::new() };
+        }
+        Ok(document)
+    }
+}
+
+fn describe_file(response: &Response, size: Option<u64>) -> Document {
+    let mut document = describe(response);
+    if response.status().is_success() {
+        (document.head.status, document.head.size) = (200, size);
+        let encoding = response.headers().get(CONTENT_ENCODING).and_then(|value| value.to_str().ok());
+        document.set_header(CONTENT_ENCODING.as_str(), encoding.map(str::to_owned));
+    }
+    document
+}

@@ -1,0 +1,90 @@
+//! Why a request to a source is answered with an error. No failure is a 404: pip would take the package from another index.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::Response;
+use http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, StatusCode};
+
+use super::lookup::respond;
+use crate::cache::document::Document;
+use crate::transfer::upstream::UpstreamError;
+
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("not a route of a source; these begin with /hf/NAME/, /pypi/NAME/simple/ and /files/NAME/")]
+    Route,
+    #[error("no source {0:?} of this kind is configured on this mirror; add a [[source]] entry to its configuration")]
+    Source(String),
+    #[error("the path has `.`, `..`, a backslash or a control character; name the file directly")]
+    Path,
+    #[error("only downloads are served; send this request to the source itself")]
+    Method,
+    #[error("the request's body is broken or longer than {0} bytes; ask for fewer paths")]
+    Body(usize),
+    #[error("too many concurrent requests; try again")]
+    Overloaded,
+    #[error("the range lies outside the file of {size} bytes")]
+    Range { size: u64 },
+    #[error("the content does not match If-Match")]
+    Precondition,
+    #[error("{0}")]
+    Upstream(Arc<UpstreamError>),
+    /// The source's own refusal or failure, which is relayed.
+    #[error("the source returned {}", .0.status())]
+    Answer(Box<Document>),
+}
+
+impl From<UpstreamError> for Failure {
+    fn from(error: UpstreamError) -> Self {
+        Self::Upstream(error.into())
+    }
+}
+
+impl Failure {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::Route | Self::Source(_) | Self::Path => StatusCode::BAD_REQUEST,
+            Self::Method => StatusCode::METHOD_NOT_ALLOWED,
+            Self::Body(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Range { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
+            Self::Precondition => StatusCode::PRECONDITION_FAILED,
+            Self::Upstream(error) => match &**error {
+                UpstreamError::Refused { status, .. } if matches!(status.as_u16(), 401 | 403) => *status,
+                UpstreamError::Busy { .. } => StatusCode::TOO_MANY_REQUESTS,
+                UpstreamError::Silent { .. } => StatusCode::GATEWAY_TIMEOUT,
+                _ => StatusCode::BAD_GATEWAY,
+            },
+            Self::Answer(document) => match document.head.status {
+                408 | 500 | 501 | 505.. => StatusCode::BAD_GATEWAY,
+                _ => document.status(),
+            },
+        }
+    }
+
+    pub(super) fn answer(&self) -> Response {
+        let text = format!("nydus-p2p: {self}");
+        let mut answer = Response::new(Body::from(format!("{text}\n")));
+        let headers = answer.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        // A hub's clients print it, also for HEAD.
+        headers.extend(text.parse().ok().map(|text| (http::HeaderName::from_static("x-error-message"), text)));
+        match self {
+            Self::Answer(document) => answer = respond(document),
+            Self::Range { size } => {
+                headers.extend(format!("bytes */{size}").parse().ok().map(|range| (CONTENT_RANGE, range)));
+            }
+            Self::Upstream(error) => {
+                if let UpstreamError::Busy { retry_after: Some(after), .. } = **error {
+                    headers.insert(RETRY_AFTER, after.as_secs().into());
+                }
+            }
+            _ => {}
+        }
+        *answer.status_mut() = self.status();
+        answer
+    }
+}

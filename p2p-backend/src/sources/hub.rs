@@ -1,0 +1,136 @@
+//! The front end for Hugging Face hubs: `/hf/NAME/` stands for the hub's root.
+//!
+//! Clients send their token for public repositories too, so the hub is asked anonymously first: that answer is everyone's.
+
+mod api;
+mod file;
+mod route;
+mod tree;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::Response;
+use http::header::{CONTENT_TYPE, LINK};
+use http::{HeaderName, Method};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::client::Outgoing;
+use super::failure::Failure;
+use super::lookup::{Question, respond};
+use super::request::Request;
+use super::source::Source;
+use crate::cache::document::Document;
+use crate::origin::Credential;
+pub(super) use file::resolve;
+use route::Route;
+
+const COMMIT: &str = "x-repo-commit";
+const ERROR_CODE: &str = "x-error-code";
+const NO_ENTRY: &str = "EntryNotFound";
+/// Bytes of a request for `paths-info`.
+const MAX_FORM: usize = 4 << 20;
+/// The answer to `xet-read-token`, for a client that has a tree from the hub itself in its cache.
+const XET_HEADERS: [&str; 3] = ["x-xet-access-token", "x-xet-cas-url", "x-xet-token-expiration"];
+
+pub(super) async fn answer(
+    source: &Arc<Source>,
+    request: &Request,
+    body: Body,
+    permit: OwnedSemaphorePermit,
+) -> Result<Response, Failure> {
+    match Route::of(&request.path) {
+        Route::PathsInfo if request.method == Method::POST => paths_info(source, request, body).await,
+        _ if !request.is_read() => Err(Failure::Method),
+        Route::File(place) => file::answer(source, request, place, permit).await,
+        Route::Revision { place, is_named } => api::revision(source, request, place, is_named).await,
+        Route::Tree(place) => api::tree(source, request, place).await,
+        Route::Refs => api::refs(source, request).await,
+        Route::PathsInfo | Route::Other => relay(source, request, permit).await,
+    }
+}
+
+/// Returns the anonymous answer if that will do, and else the caller's. `derived` is the last resort during an outage.
+async fn ask<D: Future<Output = Option<Document>>>(
+    source: &Arc<Source>,
+    request: &Request,
+    question: impl Fn(&Credential) -> Question,
+    derived: impl Fn() -> D,
+) -> Result<Document, Failure> {
+    let (own, anonymous) = (question(&request.credential).revalidated(request.revalidates), Credential::default());
+    let is_known_private = async || source.own_copy(&own).await.is_some_and(|copy| !copy.head.is_refusal);
+    if source.caller(&request.credential).is_some() && !is_known_private().await {
+        match source.document_or(question(&anonymous).revalidated(request.revalidates), derived()).await {
+            Ok(document) if !document.head.is_refusal && !tree::is_masked(&document) => return Ok(document),
+            // An account has a rate limit of its own.
+            Ok(_) | Err(Failure::Answer(_)) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    source.document_or(own, derived()).await
+}
+
+/// Returns the caller's or the public copy of a document, during an outage.
+async fn copy(source: &Arc<Source>, name: &str, credential: &Credential) -> Option<Document> {
+    if source.caller(credential).is_some()
+        && let Some(own) = source.copy(name, credential).await
+    {
+        return Some(own);
+    }
+    source.copy(name, &Credential::default()).await
+}
+
+/// Notes that an answer is about a commit, and that a missing entry is an answer like any other.
+fn classify(document: &mut Document, is_commit: bool) {
+    document.head.is_immutable = is_commit;
+    document.head.is_refusal &= document.header(ERROR_CODE) != Some(NO_ENTRY);
+}
+
+/// Points a client at the next page: it would follow the hub's own link past the mirror, with its token, and cannot follow a relative one.
+fn link_next(answer: &mut Response, request: &Request, query: Option<&str>) {
+    let link =
+        request.base.as_ref().zip(query).map(|(base, query)| format!("<{base}{}?{query}>; rel=\"next\"", request.path));
+    answer.headers_mut().extend(link.and_then(|link| link.parse().ok()).map(|link| (LINK, link)));
+}
+
+async fn paths_info(source: &Source, request: &Request, body: Body) -> Result<Response, Failure> {
+    let body = axum::body::to_bytes(body, MAX_FORM).await.map_err(|_| Failure::Body(MAX_FORM))?;
+    let outgoing = Outgoing::new(Method::POST, source.url(&request.path, request.query.as_deref()));
+    let outgoing =
+        Outgoing { body: Some(body), ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };
+    let received = source.client.receive(outgoing, &request.credential).await?;
+    let mut document = super::lookup::successful(received.document)?;
+    let mut entries = tree::Tree::default();
+    entries.add(&document.body).map_err(|reason| source.client.invalid(reason))?;
+    entries.write_into(&mut document);
+    Ok(respond(&document))
+}
+
+async fn relay(source: &Source, request: &Request, permit: OwnedSemaphorePermit) -> Result<Response, Failure> {
+    // These routes would show the account itself.
+    let credential = Credential { is_lent: false, ..request.credential.clone() };
+    let response = source.forward(request, source.url(&request.path, request.query.as_deref()), &credential).await?;
+    let next = tree::next_query(response.headers());
+    let xet = XET_HEADERS.map(|name| Some((HeaderName::from_static(name), response.headers().get(name)?.clone())));
+    let mut answer = source.relay(response, None, permit);
+    answer.headers_mut().extend(xet.into_iter().flatten());
+    link_next(&mut answer, request, next.as_deref());
+    Ok(answer)
+}
+
+/// For fuzzing only.
+pub(super) fn read_route(path: &str) {
+    if let Route::File(place) = Route::of(path) {
+        assert_eq!(place.locator(), path, "a locator names another file");
+    }
+}
+
+/// For fuzzing only.
+pub(super) fn read_tree(bytes: &[u8]) {
+    let (mut entries, mut document) = (tree::Tree::default(), Document::default());
+    if entries.add(bytes).is_ok() {
+        entries.write_into(&mut document);
+        assert!(tree::Tree::default().add(&document.body).is_ok(), "the written tree is malformed");
+        drop(tree::listing(&document, "a", false));
+    }
+}

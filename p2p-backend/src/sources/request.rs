@@ -1,0 +1,55 @@
+//! A caller's request to a source.
+
+use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST};
+use http::request::Parts;
+use http::{HeaderMap, Method};
+
+use super::failure::Failure;
+use super::path;
+use crate::origin::Credential;
+
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) method: Method,
+    /// Below the source's route; canonical.
+    pub(super) path: String,
+    pub(super) query: Option<String>,
+    pub(super) headers: HeaderMap,
+    /// The caller's own, else the lent account if its listener has one.
+    pub(super) credential: Credential,
+    /// The caller accepts no document that may have changed.
+    pub(super) revalidates: bool,
+    /// The source's route as the caller has reached it, with a slash at its end; none without a `Host`.
+    pub(super) base: Option<String>,
+}
+
+impl Request {
+    /// `rest` is the end of the path, after the source's name.
+    pub(super) fn new(parts: &Parts, rest: &str, lends: bool) -> Result<Self, Failure> {
+        let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+        let mut authorization = parts.headers.get(AUTHORIZATION).cloned();
+        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
+        let credential = Credential { is_lent: lends && authorization.is_none(), authorization, query: None };
+        let mut directives = text(CACHE_CONTROL.as_str()).unwrap_or_default().split(',').map(str::trim);
+        let host = parts.uri.authority().cloned().or_else(|| text(HOST.as_str())?.parse().ok());
+        let scheme = if text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+        let route = parts.uri.path().strip_suffix(rest).unwrap_or_default().trim_end_matches('/');
+        Ok(Self {
+            method: parts.method.clone(),
+            path: path::canonical(rest).ok_or(Failure::Path)?,
+            query: parts.uri.query().filter(|query| !query.is_empty()).map(str::to_owned),
+            headers: parts.headers.clone(),
+            credential,
+            revalidates: directives.any(|word| word.eq_ignore_ascii_case("no-cache") || word == "max-age=0"),
+            base: host.map(|host| format!("{scheme}://{host}{route}/")),
+        })
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self.method, Method::GET | Method::HEAD)
+    }
+
+    pub(super) fn header(&self, name: http::HeaderName) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+}

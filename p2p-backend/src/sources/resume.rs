@@ -1,0 +1,186 @@
+//! Makes sure that a resumed download has the right beginning.
+//!
+//! Clients keep what they got of a response that broke off, and some check no hash. So the node records the hash of each beginning that it
+//! has sent unverified. A resume is hashed from the file's first byte, and has to arrive at all of these.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use nydus_rafs::Digest;
+use nydus_registry::{input, private};
+use serde::{Deserialize, Serialize};
+
+use crate::cache::document::seconds_since_1970;
+use crate::cache::hash::WholeHash;
+use crate::cache::lock;
+use crate::transfer::verification::{Rejection, Verifier};
+
+/// Seconds for which a client may come back.
+const LIFETIME: u64 = 30 * 24 * 3600;
+/// Beyond this many objects the oldest record goes.
+const MAX_OBJECTS: usize = 1024;
+/// An object with more unverified beginnings is not resumed.
+const MAX_PREFIXES: usize = 64;
+
+/// A length, and the hash of so many bytes.
+type Prefix = (u64, Vec<u8>);
+
+/// The records of all objects, which `DATA_DIR/resumes` holds as postcard.
+#[derive(Debug)]
+pub(super) struct SentPrefixes {
+    path: PathBuf,
+    records: Mutex<BTreeMap<[u8; 32], Record>>,
+}
+
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub(super) struct Record {
+    changed: u64,
+    /// A client may have wrong bytes.
+    pub(super) is_wrong: bool,
+    prefixes: Vec<Prefix>,
+}
+
+impl SentPrefixes {
+    /// Blocks.
+    pub(super) fn load(data_dir: &Path) -> Self {
+        let path = data_dir.join("resumes");
+        let records = input::read(&path, input::MAX_STATE).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        Self { path, records: Mutex::new(records.unwrap_or_default()) }
+    }
+
+    pub(super) fn of(&self, digest: &Digest) -> Option<Record> {
+        lock(&self.records).get(&digest.0).filter(|record| seconds_since_1970() < record.changed + LIFETIME).cloned()
+    }
+
+    /// Writes the file at once: responses also break off when the daemon ends, and then no task would run.
+    fn update(&self, digest: &Digest, change: impl FnOnce(&mut Record)) {
+        let (mut records, now) = (lock(&self.records), seconds_since_1970());
+        records.retain(|_, record| now < record.changed + LIFETIME);
+        let record = records.entry(digest.0).or_default();
+        change(record);
+        (record.changed, record.is_wrong) = (now, record.is_wrong || record.prefixes.len() > MAX_PREFIXES);
+        if record.is_wrong {
+            record.prefixes.clear();
+        } else if record.prefixes.is_empty() {
+            records.remove(&digest.0);
+        }
+        if records.len() > MAX_OBJECTS
+            && let Some((&oldest, _)) = records.iter().min_by_key(|(_, record)| (record.is_wrong, record.changed))
+        {
+            records.remove(&oldest);
+        }
+        let (new, bytes) =
+            (self.path.with_extension("new"), postcard::to_allocvec(&*records).expect("numbers can be encoded"));
+        if let Err(error) = private::write(&new, bytes).and_then(|()| std::fs::rename(&new, &self.path)) {
+            tracing::warn!(path = %self.path.display(), %error, "could not save which downloads broke off; check the disk of data_dir");
+        }
+    }
+}
+
+/// Hashes a response from the file's first byte, and records it if it breaks off.
+#[derive(Debug)]
+pub(super) struct ResumeVerifier {
+    sent: Arc<SentPrefixes>,
+    digest: Digest,
+    hash: WholeHash,
+    at: u64,
+    /// The bytes that the caller gets; it claims to have the earlier ones.
+    range: std::ops::Range<u64>,
+    /// The recorded beginnings, in order of length.
+    prefixes: Vec<Prefix>,
+}
+
+impl ResumeVerifier {
+    /// For the end `range` of an object; none if that has no check.
+    pub(super) fn new(sent: &Arc<SentPrefixes>, digest: Digest, range: std::ops::Range<u64>) -> Option<Self> {
+        let mut prefixes = sent.of(&digest).unwrap_or_default().prefixes;
+        prefixes.sort_unstable();
+        Some(Self { sent: sent.clone(), digest, hash: WholeHash::new(digest, range.end)?, at: 0, range, prefixes })
+    }
+
+    /// Nothing more is to be recorded.
+    fn reject(&mut self, rejection: Rejection) -> Result<(), Rejection> {
+        self.at = 0;
+        Err(rejection)
+    }
+}
+
+impl Verifier for ResumeVerifier {
+    fn verify(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
+        let (start, end) = (self.at, self.at + bytes.len() as u64);
+        let differs = |(length, hash): &Prefix| {
+            let mut until_there = self.hash.clone();
+            until_there.update(&bytes[..(length - start) as usize]);
+            until_there.so_far() != *hash
+        };
+        if self.prefixes.iter().filter(|(length, _)| (start + 1..=end).contains(length)).any(differs) {
+            self.sent.update(&self.digest, |record| record.is_wrong = true);
+            if self.range.start > 0 {
+                return self.reject(Rejection::Prefix);
+            }
+        }
+        if !self.hash.update(bytes) {
+            // Unless this is the first response, and all of it is held back.
+            if start > 0 || self.range.start > 0 {
+                self.sent.update(&self.digest, |record| record.is_wrong = true);
+            }
+            return self.reject(Rejection::Object);
+        }
+        self.at = end;
+        if end == self.range.end && !self.prefixes.is_empty() {
+            self.sent.update(&self.digest, |record| record.prefixes.retain(|prefix| !self.prefixes.contains(prefix)));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ResumeVerifier {
+    fn drop(&mut self) {
+        if self.range.start < self.at && self.at < self.range.end {
+            let prefix = (self.at, self.hash.so_far());
+            self.sent.update(&self.digest, |record| {
+                record.prefixes.retain(|known| *known != prefix);
+                record.prefixes.push(prefix);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &[u8] = b"0123456789";
+
+    /// Sends these parts after a restart; returns the outcome, and whether the file is then known to have been sent wrong.
+    fn send(dir: &Path, from: u64, parts: &[&[u8]]) -> (Result<(), Rejection>, Option<bool>) {
+        let (sent, digest) = (Arc::new(SentPrefixes::load(dir)), nydus_rafs::Algorithm::Sha256.digest(FILE));
+        let mut verifier = ResumeVerifier::new(&sent, digest, from..10).unwrap();
+        let outcome = parts.iter().try_for_each(|part| verifier.verify(part));
+        drop(verifier);
+        (outcome, sent.of(&digest).map(|record| record.is_wrong))
+    }
+
+    #[test]
+    fn right_beginning_is_resumed_and_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(send(dir.path(), 0, &[b"0123", b"45"]), (Ok(()), Some(false)));
+        assert_eq!(send(dir.path(), 3, &[b"01", FILE.split_at(2).1]), (Ok(()), None));
+    }
+
+    #[test]
+    fn wrong_beginning_is_found_though_the_cache_is_right() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(send(dir.path(), 0, &[b"0X23"]), (Ok(()), Some(false)));
+        assert_eq!(send(dir.path(), 3, &[FILE]), (Err(Rejection::Prefix), Some(true)));
+        assert_eq!(send(dir.path(), 0, &[FILE]), (Ok(()), Some(true)), "another client may have the same");
+    }
+
+    #[test]
+    fn mismatch_counts_once_bytes_were_sent() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(send(dir.path(), 0, &[b"0X23456789"]), (Err(Rejection::Object), None));
+        assert_eq!(send(dir.path(), 0, &[b"0X23", b"456789"]), (Err(Rejection::Object), Some(true)));
+    }
+}

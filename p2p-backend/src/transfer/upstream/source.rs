@@ -1,0 +1,50 @@
+//! How files of sources are read: by their front end, which alone knows their URLs.
+
+use std::fmt::Debug;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use futures::future::BoxFuture;
+use nydus_registry::registry::Client;
+use nydus_scheduler::Object;
+
+use super::{Call, UpstreamError, Upstreams};
+use crate::origin::{Credential, Origin};
+
+/// A range of a file of a source.
+#[derive(Debug)]
+pub(crate) struct FileRead {
+    pub(crate) object: Object,
+    /// A peer may have named it, so it may be malformed, or that of another object.
+    pub(crate) locator: String,
+    pub(crate) credential: Credential,
+    pub(crate) range: Range<u64>,
+}
+
+pub(crate) trait FileReader: Debug + Send + Sync {
+    /// Returns a successful response, after the source has confirmed that the object is at the locator.
+    fn open(self: Arc<Self>, read: FileRead) -> BoxFuture<'static, Result<reqwest::Response, UpstreamError>>;
+}
+
+impl Upstreams {
+    /// Returns the client of a configured source.
+    pub(crate) fn source_client(&self, name: &str) -> Option<&Client> {
+        Some(&self.registries.get(&Origin::upstream_of(name))?.client)
+    }
+
+    /// Logs the failure of a source, unless that was just done.
+    pub(crate) fn note_source_failure(&self, name: &str, what: &str, error: &UpstreamError) {
+        self.registries.get(&Origin::upstream_of(name)).inspect(|link| link.note(error, what));
+    }
+
+    /// Sets the reader of a configured source, once.
+    pub(crate) fn set_file_reader(&self, name: &str, reader: Weak<dyn FileReader>) {
+        self.registries.get(&Origin::upstream_of(name)).inspect(|link| _ = link.files.set(reader));
+    }
+}
+
+/// Returns the read that `call` stands for.
+pub(super) fn file_read(call: &Call<'_>) -> Option<FileRead> {
+    let (object, credential) = (Object(call.blob?), call.credential.cloned().unwrap_or_default());
+    Some(FileRead { object, locator: call.path.to_owned(), credential, range: call.range.clone()? })
+}
