@@ -16,6 +16,19 @@ registries: []
 #    skipVerify: false
 publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
 
+# Hubs, indexes and file servers that pods reach through the mirror of their node. See docs/MODELS.md.
+sources: []
+#  - name: hub
+#    kind: huggingface                     # or pypi, files
+#    url: https://huggingface.co
+#    ca: |                                 # PEM, if the nodes' systems do not trust it
+#    skipVerify: false
+#    offline: 30d
+#    lend:                                 # an account for all who reach a node's port 4004
+#      secret: hub-token                   # a Secret in this namespace with the key `password`
+#      username: ""
+#      s3Region: ""
+
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
   directory: ""

@@ -12,7 +12,7 @@ export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
 source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
 
-all=(install rollout private pods upgrade reboot crash values rotation collection pressure uninstall broken
+all=(install rollout private pods upgrade reboot crash values sources rotation collection pressure uninstall broken
   node_down mirror_only untouched_containerd reinstall)
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 

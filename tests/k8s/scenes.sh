@@ -223,6 +223,30 @@ scene_node_down() {
   uninstalled
 }
 
+# The registries stand in for file servers: their blobs have ETags.
+scene_sources() {
+  local name=files$RANDOM layer size number
+  installed; says HF_ENDPOINT=http://shoal-sources.shoal.svc/hf/hub page 'Models and packages' 1
+  app $name:1 16; nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
+  read -r layer size < <(manifest $name 1 | python3 -c 'import json, sys; print(*map(json.load(sys.stdin)["layers"][-1].get, ["digest", "size"]))')
+  kubectl -n shoal create secret generic $name --from-literal password=secret
+  chart --set-json "sources=[{\"name\": \"open\", \"kind\": \"files\", \"url\": \"https://$registry/v2/$name/blobs\"},
+    {\"name\": \"lent\", \"kind\": \"files\", \"url\": \"https://$private/v2/$name/blobs\", \"lend\": {\"secret\": \"$name\", \"username\": \"user\"}}]" \
+    --set-file "sources[0].ca=$K8S_STATE/ca.crt,sources[1].ca=$K8S_STATE/ca.crt"
+  same Local "$(kubectl -n shoal get service shoal-sources -o jsonpath='{.spec.internalTrafficPolicy}')"
+  await says '^4004$' kubectl -n shoal get endpointslices -l kubernetes.io/service-name=shoal-sources -o jsonpath='{.items[*].ports[*].port}'
+  app client:1 1
+  # The lab has no kube-proxy, so the pods name their nodes.
+  for number in 1 2 3; do
+    pod $name "n$number" "$registry/client:1"; started $name
+    says "${layer#*:}" kubectl exec $name -- sh -c "wget -qO- http://10.88.0.1$number:4004/files/open/$layer | sha256sum"
+    says "${layer#*:}" kubectl exec $name -- sh -c "wget -qO- http://10.88.0.1$number:4004/files/lent/$layer | sha256sum"
+    kubectl delete pod $name
+  done
+  [ "$(egress $name)" -le $((size * 105 / 100)) ]
+  says 'source open' on n1 'nydusctl cache ls'
+  chart
+}
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)

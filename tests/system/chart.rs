@@ -10,7 +10,8 @@ use serde_json::Value;
 
 const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
     snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
-    startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true";
+    startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,\
+    sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=https://hub.example,sources[0].lend.secret=token";
 
 fn has_helm() -> bool {
     let found = program("helm").is_some();
@@ -41,6 +42,10 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
         helm("lint", values)?;
         let text = toml::to_string(&file(&helm("template", values)?, "mirror.json")?)?;
         let config = nydus_backend::mirror::Config::parse(&text, Path::new("mirror.json"))?.checked()?;
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, &text)?;
+        nydus_backend::mirror::ExtraConfig::load(file.path())?;
+        ensure!(text.contains("pod_listen") == (values == EVERYTHING), "{text}");
         ensure!(config.registries.iter().any(|registry| registry.name == "images.example"), "{text}");
         ensure!((config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING), "{text}");
     }

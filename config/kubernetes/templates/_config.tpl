@@ -21,6 +21,10 @@
 {{- range .Values.registries }}{{ with .ca }}{{ trim . }}{{ "\n" }}{{ end }}{{ end }}
 {{- end }}
 
+{{- define "shoal.sourceAuthorities" }}
+{{- range .Values.sources }}{{ with .ca }}{{ trim . }}{{ "\n" }}{{ end }}{{ end }}
+{{- end }}
+
 {{- define "shoal.mirrorConfig" -}}
 data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 quota: {{ toJson .Values.cache.mirrorQuota }}
@@ -35,6 +39,31 @@ registry:
     url: {{ quote $registry.url }}
     skip_verify: {{ $registry.skipVerify | default false }}
     ca_files: [{{ if $registry.ca }}/etc/shoal/registry-ca.crt{{ end }}]
+{{- end }}
+{{- with .Values.sources }}
+pod_listen: 0.0.0.0:4004
+source:
+{{- range $index, $source := . }}
+  - name: {{ quote .name }}
+    kind: {{ .kind }}
+    url: {{ quote .url }}
+    skip_verify: {{ .skipVerify | default false }}
+    ca_files: [{{ if .ca }}/etc/shoal/source-ca.crt{{ end }}]
+    {{- with .offline }}
+    offline: {{ quote . }}
+    {{- end }}
+    {{- with .lend }}
+    lend:
+      pods: true
+      password_file: /etc/shoal-accounts/{{ $index }}/password
+      {{- with .username }}
+      username: {{ quote . }}
+      {{- end }}
+      {{- with .s3Region }}
+      s3_region: {{ quote . }}
+      {{- end }}
+    {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 

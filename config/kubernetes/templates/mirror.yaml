@@ -16,6 +16,7 @@ metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
 data:
   mirror.json: | {{- $config | nindent 4 }}
   registry-ca.crt: {{ include "shoal.authorities" . | toJson }}
+  source-ca.crt: {{ include "shoal.sourceAuthorities" . | toJson }}
 ---
 # The mirrors find each other by this name.
 apiVersion: v1
@@ -41,7 +42,7 @@ spec:
     metadata:
       labels: {{- include "shoal.labels" (list . "mirror") | nindent 8 }}
       annotations:
-        checksum/config: {{ print $config (include "shoal.authorities" .) | sha256sum }}
+        checksum/config: {{ print $config (include "shoal.authorities" .) (include "shoal.sourceAuthorities" .) | sha256sum }}
         kubectl.kubernetes.io/default-container: mirror
     spec:
       {{- include "shoal.placement" . | nindent 6 }}
@@ -83,6 +84,9 @@ spec:
           ports:
             - {name: peers, containerPort: 4011}
             - {name: gossip, containerPort: 4012}
+            {{- if .Values.sources }}
+            - {name: sources, containerPort: 4004}
+            {{- end }}
             {{- if include "shoal.metrics" . }}
             - {name: metrics, containerPort: 4002}
             {{- end }}
@@ -105,12 +109,18 @@ spec:
             - {name: key, mountPath: /etc/shoal-key, readOnly: true}
             - {name: run, mountPath: /run/shoal, readOnly: true}
             - {name: cache, mountPath: {{ $directory }}}
+            {{- range $index, $source := .Values.sources }}{{ if .lend }}
+            - {name: account-{{ $index }}, mountPath: /etc/shoal-accounts/{{ $index }}, readOnly: true}
+            {{- end }}{{ end }}
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
         # Mode 0440: the mirror refuses a key that everybody can read.
         - {name: key, secret: {secretName: {{ .Values.mirror.existingSecret | default $name | quote }}, defaultMode: 288}}
         - {name: run, emptyDir: {medium: Memory}}
         - {name: cache, hostPath: {path: {{ $directory }}, type: DirectoryOrCreate}}
+        {{- range $index, $source := .Values.sources }}{{ with .lend }}
+        - {name: account-{{ $index }}, secret: {secretName: {{ quote .secret }}, defaultMode: 288}}
+        {{- end }}{{ end }}
         {{- if .Values.mirror.zoneLabel }}
         # For the init container only: the mirror itself has no access to the API.
         - name: account

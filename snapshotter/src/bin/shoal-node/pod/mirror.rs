@@ -92,8 +92,10 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
     }
     if address.is_ipv6() {
         swarm.entry("listen").or_insert("[::]:4011".into());
-        if config["metrics_listen"] == "0.0.0.0:4002" {
-            config["metrics_listen"] = "[::]:4002".into();
+        for (key, port) in [("metrics_listen", 4002), ("pod_listen", 4004)] {
+            if config[key] == format!("0.0.0.0:{port}") {
+                config[key] = format!("[::]:{port}").into();
+            }
         }
     }
     Ok(())
