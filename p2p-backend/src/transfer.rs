@@ -80,6 +80,8 @@ pub(crate) struct Driver {
     writes: Arc<Semaphore>,
     trust: Trust,
     proofs_changed: Notify,
+    /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
+    refuting: Mutex<HashMap<Digest, CancellationToken>>,
     tasks: TaskTracker,
     stop: CancellationToken,
     drained: Notify,
@@ -156,6 +158,7 @@ impl Driver {
             writes: Arc::new(Semaphore::new(PENDING_WRITES as usize)),
             trust,
             proofs_changed: Notify::new(),
+            refuting: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             drained: Notify::new(),

@@ -40,6 +40,8 @@ pub(crate) struct Blob {
     read_at: Box<[AtomicU64]>,
     /// The pieces that readers are about to read, by [`Hold`].
     holds: Mutex<HashMap<u64, Range<u64>>>,
+    /// Held during a check of the whole, and until its consequences are drawn.
+    pub(crate) verifying: Mutex<()>,
     /// Active readers and fetches.
     pub(crate) pins: AtomicUsize,
     /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has matched.
@@ -136,6 +138,7 @@ impl Blob {
             punches: AtomicU64::new(0),
             read_at: map.sums.iter().map(|_| AtomicU64::new(last_read)).collect(),
             holds: Mutex::default(),
+            verifying: Mutex::default(),
             pins: AtomicUsize::new(0),
             registry_only: AtomicBool::new(false),
         }

@@ -35,9 +35,9 @@ pub(crate) fn stream(
                     let next = tokio::time::timeout(stall, reader.next()).await;
                     let silent = || Err(Arc::new(UpstreamError::Silent { by: "every source".into(), limit: stall }));
                     next.unwrap_or_else(|_| silent()).map_err(|error| {
-                    tracing::warn!(%error, path = reader.path(), missing = reader.left(), "response truncated: no source delivers the rest of the blob");
-                    std::io::Error::other(error.to_string())
-                })?
+                        tracing::warn!(%error, path = reader.path(), missing = reader.left(), "response truncated");
+                        std::io::Error::other(error.to_string())
+                    })?
                 }
             };
             Ok::<_, std::io::Error>(next.map(|bytes| {

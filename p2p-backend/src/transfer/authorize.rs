@@ -18,7 +18,7 @@ use super::readers::Held;
 use super::readers::LocalReader;
 use super::upstream::{Call, UpstreamError};
 use super::{Driver, DriverState, narrow};
-use crate::cache::inflight::InflightPiece;
+use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
@@ -34,10 +34,20 @@ struct EarlyReader<'d> {
     claimed: Vec<Arc<InflightPiece>>,
 }
 
+impl EarlyReader<'_> {
+    fn take_begun(&self, piece: u64) -> Option<(u64, PieceSubscription)> {
+        let mut state = self.driver.state();
+        state.readers.get_mut(&self.id)?.begun.extract_if(.., |(number, _)| *number == piece).last()
+    }
+}
+
 impl Drop for EarlyReader<'_> {
     fn drop(&mut self) {
         let (mut state, object) = (self.driver.state(), self.object);
-        state.readers.entry(self.id).and_modify(|reader| (reader.verdict, reader.is_early) = (None, false));
+        state
+            .readers
+            .entry(self.id)
+            .and_modify(|reader| (reader.verdict, reader.is_early, reader.begun) = Default::default());
         if !state.has_early_reader(object) {
             let lost = state.take_early(object).into_iter().map(|(piece, _)| Event::Lost { object, piece });
             self.driver.feed_all(&mut state, lost);
@@ -122,9 +132,14 @@ impl Driver {
             if held.last().is_some_and(|(last, _)| *last >= piece) {
                 continue;
             }
+            if let Some(begun) = early.take_begun(piece) {
+                held.push(begun);
+                continue;
+            }
             let launched = self.launch(&pin, context, piece..pieces.end, None);
             match pin.look(piece) {
                 PieceLookup::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
+                _ if launched.is_empty() => held.extend(early.take_begun(piece)),
                 _ => held.extend(launched),
             }
         }

@@ -14,6 +14,7 @@ use super::inflight::Entry;
 use super::inflight::Owner;
 use super::upstream::UpstreamError;
 use super::{Driver, DriverState, narrow};
+use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, FetchGroup, InflightPiece, PieceSubscription, Step};
 use crate::cache::pieces::{Claim, PieceLookup};
 use crate::cache::store::Pin;
@@ -31,6 +32,9 @@ pub(super) struct LocalReader {
     pub(super) first: Option<Range<u64>>,
     /// It began before its caller was authorized, and has not claimed its pieces yet.
     pub(super) is_early: bool,
+    /// The pieces that a read has begun for it while it is early. Without room in the cache they would be gone before it subscribes.
+    pub(super) begun: Held,
+    pub(super) hold: Option<Hold>,
     /// Present until it is authorized or refused.
     pub(super) verdict: Option<oneshot::Sender<Result<(), Arc<UpstreamError>>>>,
     /// The readers of the scheduler that want pieces of this prefetch as demand. They end with it.
@@ -49,6 +53,8 @@ impl LocalReader {
             group,
             first,
             is_early: false,
+            begun: Held::new(),
+            hold: None,
             verdict: None,
             raises: Vec::new(),
             error: None,

@@ -22,6 +22,7 @@ use super::inflight::Owner;
 use super::storing::READERS_FIRST;
 use super::upstream::{Answer, Call, UpstreamError};
 use super::{Driver, DriverState};
+use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
@@ -281,12 +282,19 @@ impl Transfer {
             PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
             PieceLookup::Ready | PieceLookup::Absent => {}
         }
-        let (owner, group) =
-            match state.readers.iter().find(|(_, reader)| reader.is_early && reader.wants(object, piece)) {
-                Some((id, reader)) => (Owner::Reader(*id), reader.group.clone()),
-                None => (Owner::Read(self.request.reading), FetchGroup::new(self.context.key, false)),
-            };
-        let claim = pin.blob().claim(number..number + 1, &group).0.pop()?;
+        let early = state.readers.iter_mut().find(|(_, reader)| reader.is_early && reader.wants(object, piece));
+        let (owner, group) = match &early {
+            Some((id, reader)) => (Owner::Reader(**id), reader.group.clone()),
+            None => (Owner::Read(self.request.reading), FetchGroup::new(self.context.key, false)),
+        };
+        let (mut claims, mut subscriptions) = pin.blob().claim(number..number + 1, &group);
+        let (claim, subscription) = claims.pop().zip(subscriptions.pop())?;
+        if let Some((_, reader)) = early {
+            reader
+                .hold
+                .get_or_insert_with(|| Hold::new(pin.blob(), reader.pieces.start.into()..reader.pieces.end.into()));
+            reader.begun.push((number, subscription));
+        }
         state.inflight.insert((object.0, piece), Entry::new(claim, owner));
         None
     }

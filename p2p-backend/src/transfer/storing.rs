@@ -14,6 +14,7 @@ use super::peer_requests::Arrived;
 use super::{Driver, DriverState, narrow};
 use crate::cache::blob::Verdict;
 use crate::cache::inflight::FetchGroup;
+use crate::cache::lock;
 use crate::cache::pieces::{Claim, PieceSource};
 use crate::cache::store::Pin;
 use crate::cluster::SignedAttestation;
@@ -115,6 +116,7 @@ impl Driver {
 
     /// Returns false after a mismatch. Blocks.
     pub(super) fn verify_now(&self, pin: &Pin) -> bool {
+        let _alone = lock(&pin.verifying);
         let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.digest()), pin.size());
         // An interrupted check is repeated when the blob is next read.
         match pin.prove_until(|| self.stop.is_cancelled()) {
@@ -148,7 +150,7 @@ impl Driver {
                     PieceSource::Earlier => format!("an earlier run: {bytes}"),
                 };
                 let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
-                tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from the registry; check its sources");
+                tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from its origin; check its sources");
                 self.metrics.digest_mismatches.inc();
                 return false;
             }

@@ -71,8 +71,9 @@ impl Driver {
         }
     }
 
-    /// Wakes a sleeping blob for a caller or a peer.
+    /// Makes a blob ready for a caller or a peer: wakes it if it sleeps.
     pub(crate) async fn wake(self: &Arc<Self>, digest: Digest) {
+        self.await_refutation(&digest).await;
         if self.store.is_asleep(&digest) {
             let own = self.clone();
             let wake = move || own.store.wake(&digest, true).iter().for_each(|pin| own.advertise(pin));

@@ -1,16 +1,24 @@
 //! Keeps a caller that checks nothing from receiving all of a wrong object.
 
+use std::collections::hash_map::Entry;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use nydus_rafs::Digest;
 use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Event, Object};
+use tokio_util::sync::CancellationToken;
 
 use super::{Driver, narrow};
 use crate::cache::hash::WholeHash;
+use crate::cache::lock;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
+
+/// How long a new caller waits for the check of a refuted blob; less than any client waits for headers.
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// What a reader checks before it hands bytes on.
 #[derive(Debug)]
@@ -58,23 +66,42 @@ impl Verification {
 impl Driver {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
     pub(super) fn refute(self: &Arc<Self>, pin: &Pin) {
-        let (own, pin) = (self.clone(), pin.clone());
+        let (own, pin, done) = (self.clone(), pin.clone(), CancellationToken::new());
+        match lock(&self.refuting).entry(pin.digest()) {
+            Entry::Occupied(_) => return,
+            Entry::Vacant(entry) => _ = entry.insert(done.clone()),
+        }
         self.spawn(async move {
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
                     being_stored.finished().await;
                 }
             }
-            if pin.next_absent(0).is_none() {
-                return own.verify(&pin);
-            }
-            if !pin.is_empty() || !own.store.fits(pin.size()) {
-                pin.registry_only.store(true, Ordering::Relaxed);
-                let pieces = (0..pin.pieces()).filter_map(narrow).collect();
-                own.discard(&mut own.state(), &pin.digest(), &pieces);
-                own.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
-                own.metrics.digest_mismatches.inc();
-            }
+            let (driver, digest) = (own.clone(), pin.digest());
+            // It fails only when the runtime shuts down.
+            drop(own.tasks.spawn_blocking(move || driver.drop_unless_proved(&pin)).await);
+            lock(&own.refuting).remove(&digest);
+            done.cancel();
         });
+    }
+
+    /// Blocks.
+    fn drop_unless_proved(&self, pin: &Pin) {
+        let is_dropped = !self.verify_now(pin) || (pin.is_empty() && self.store.fits(pin.size()));
+        if !is_dropped && !pin.proved() {
+            pin.registry_only.store(true, Ordering::Relaxed);
+            let pieces = (0..pin.pieces()).filter_map(narrow).collect();
+            self.discard(&mut self.state(), &pin.digest(), &pieces);
+            self.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
+            self.metrics.digest_mismatches.inc();
+        }
+    }
+
+    /// Waits for the end of [`Driver::refute`]: a caller that tries again at once would get the same bytes.
+    pub(super) async fn await_refutation(&self, digest: &Digest) {
+        let Some(done) = lock(&self.refuting).get(digest).cloned() else { return };
+        if tokio::time::timeout(MAX_WAIT, done.cancelled()).await.is_err() {
+            tracing::debug!(%digest, "reading a blob whose check is still running");
+        }
     }
 }

@@ -153,3 +153,21 @@ fn registry_correction_drops_wrong_size() {
         assert_eq!((reads(&commands).len(), grants(&commands).len()), if lies { (1, 0) } else { (0, 1) });
     }
 }
+
+#[test]
+fn conflict_blames_a_peer_only_if_the_object_has_a_check() {
+    for (object, is_blamed) in [(OBJECT, true), (Object::git([7; 20]), true), (Object::unchecked(b"url"), false)] {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1)]));
+        let pieces = [0, 1].map(|piece| (piece, protocol::PieceAttestation { by: other(1), sum: [1; 32] })).into();
+        scheduler.step(at(100_000), Event::Restored { object, size: Some(2 * PIECE), pieces, sealed: false });
+        let mut want = want(1, 0..1, Urgency::Demand, None);
+        if let Event::Want { object: wanted, size, reader, .. } = &mut want {
+            (*wanted, *size, reader.no_peer) = (object, Some(2 * PIECE), true);
+        }
+        let reading = reading(&scheduler.step(at(100_000), want));
+        let commands = scheduler.step(at(100_001), Event::ReadPiece { reading, piece: 0, sum: [2; 32] });
+        assert_eq!(commands.iter().any(|command| matches!(command, Command::Quarantine { .. })), is_blamed);
+        assert!(scheduler.catalog.has(object.at(0)) && !scheduler.catalog.has(object.at(1)), "{commands:?}");
+    }
+}
