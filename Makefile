@@ -8,7 +8,7 @@ RELEASED := d2a6b1c
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup build portable deb dist image demo test test-k8s test-all soak bench check clean
+.PHONY: help setup clients build portable deb dist image demo test test-k8s test-all soak bench check clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
@@ -25,6 +25,9 @@ help:
 
 setup:
 	@tests/setup.sh
+
+clients:
+	@tests/setup.sh clients
 
 build: setup
 	cargo build --release --locked $(PROGRAMS:%=--bin %)
@@ -54,7 +57,7 @@ test: export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 test: export PROPTEST_RNG_SEED ?= 1
 # A panic names its line all the same, and a tenth of the compile time is saved.
 test test-k8s test-all: export CARGO_PROFILE_DEV_DEBUG ?= false
-test: setup
+test: clients
 	cargo fmt --all -- --check
 	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/lint.sh' cargo test --workspace --locked --tests
 	tests/alone.sh
@@ -64,14 +67,14 @@ test-k8s: setup
 	tests/k8s/run.sh $(SCENES)
 
 # Steps and logs: see the top of the script.
-test-all: setup
+test-all: clients
 	tests/all.sh
 
 # Times and steps can be changed: see the top of the script.
 soak: setup
 	tests/soak.sh
 
-bench: setup
+bench: clients
 	cargo build --release --locked --workspace --bins
 	$(TARGET)/release/shoal-bench
 

@@ -1,6 +1,32 @@
 #!/usr/bin/env bash
 # Installs the missing Debian 12 packages for building, testing and the demo. Needs root only if some are missing.
+#
+# `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
+# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients).
 set -euo pipefail
+
+if [ "${1:-}" = clients ]; then
+  "$0"
+  current=(pip==26.3.1 uv==0.13.15 huggingface_hub==2.8.0 transformers==5.27.1)
+  old=(huggingface_hub==0.36.2)
+  clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients
+  mkdir -p "$clients"
+  exec 9>"$clients/lock"
+  flock 9
+  [ "$(cat "$clients/versions" 2>/dev/null)" = "${current[*]} ${old[*]}" ] && exit 0
+  echo "setup: installing ${current[*]} and ${old[*]}"
+  rm -rf "$clients"/{versions,current,old}
+  /usr/bin/python3 -m venv "$clients/current"
+  /usr/bin/python3 -m venv --without-pip "$clients/old"
+  "$clients/current/bin/pip" install --quiet "${current[1]}"
+  # uv is several times faster, but does not read pip's settings.
+  index=${PIP_INDEX_URL:-$("$clients/current/bin/pip" config get global.index-url 2>/dev/null || true)}
+  install() { "$clients/current/bin/uv" pip install --quiet --no-cache ${index:+--default-index "$index"} --python "$@"; }
+  install "$clients/current" "${current[@]}"
+  install "$clients/old" "${old[@]}"
+  echo "${current[*]} ${old[*]}" >"$clients/versions"
+  exit 0
+fi
 
 packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
   ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
