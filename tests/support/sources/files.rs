@@ -1,0 +1,104 @@
+//! A file server that is also an S3 bucket.
+//!
+//! | in a path | habit |
+//! | --- | --- |
+//! | `weak`, `untagged`, `unsized` | a weak `ETag`, none, or no length and no ranges |
+//! | `careless` | ignores `If-Match` |
+//! | `signed` | needs a Signature Version 4 of [`KEY_ID`], in `Authorization` or in the query |
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, RwLock};
+
+use ring::hmac;
+
+use super::content::Content;
+use super::server::{Request, Response, Server, encode};
+
+/// The access key id of the bucket.
+pub const KEY_ID: &str = "AKIDEXAMPLE";
+/// Its secret access key.
+pub const SECRET: &str = "only/the+bucket-knows";
+/// Its region.
+pub const REGION: &str = "eu-west-1";
+
+/// The server.
+#[derive(Debug)]
+pub struct Files {
+    /// Its listener.
+    pub server: Server,
+    /// Contents and entity tags, by path.
+    files: Arc<RwLock<HashMap<String, (Content, String)>>>,
+}
+
+impl Files {
+    /// Starts an empty one.
+    pub fn start(ip: IpAddr) -> io::Result<Self> {
+        let files = Arc::<RwLock<HashMap<_, _>>>::default();
+        let shared = files.clone();
+        let server = Server::start(ip, move |request| answer(request, shared.read().unwrap().get(&request.path())))?;
+        Ok(Self { server, files })
+    }
+
+    /// Adds or replaces a file.
+    pub fn put(&self, path: &str, content: &Content) {
+        self.files.write().unwrap().insert(path.into(), (content.clone(), format!("\"{}\"", &content.sha256()[..32])));
+    }
+
+    /// Returns a query that allows GET of `path`. It differs for each `expires`.
+    pub fn presign(&self, path: &str, expires: u32) -> String {
+        let query = format!(
+            "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={KEY_ID}%2F20260101%2F{REGION}%2Fs3%2Faws4_request\
+             &X-Amz-Date=20260101T000000Z&X-Amz-Expires={expires}&X-Amz-SignedHeaders=host"
+        );
+        let canonical =
+            format!("GET\n{}\n{query}\nhost:{}\n\nhost\nUNSIGNED-PAYLOAD", encode(path), self.server.address);
+        format!("{query}&X-Amz-Signature={}", sign("20260101T000000Z", &canonical))
+    }
+}
+
+fn answer(request: &Request, file: Option<&(Content, String)>) -> Response {
+    let has = |habit: &str| request.path().contains(habit);
+    match file {
+        _ if has("signed") && is_signed(request) != Some(true) => Response::new(403),
+        None => Response::new(404),
+        Some((content, _)) if has("untagged") => Response::file(request, content),
+        Some((content, etag)) if has("weak") => Response::file(request, content).header("ETag", format!("W/{etag}")),
+        Some((content, etag)) if has("unsized") => {
+            Response::whole(200, content.clone()).header("ETag", etag).without_length()
+        }
+        Some((_, etag)) if !has("careless") && !["", etag].contains(&request.header("if-match")) => Response::new(412),
+        Some((content, etag)) => Response::file(request, content).header("ETag", etag),
+    }
+}
+
+fn sign(time: &str, canonical_request: &str) -> String {
+    let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
+    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", Content::of(canonical_request).sha256());
+    let step = |key: Vec<u8>, part: &str| {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+    };
+    hex::encode(scope.split('/').chain([text.as_str()]).fold(format!("AWS4{SECRET}").into_bytes(), step))
+}
+
+fn is_signed(request: &Request) -> Option<bool> {
+    let mut query: BTreeMap<_, _> = request.query().into_iter().collect();
+    let in_query = query.remove("X-Amz-Signature");
+    let field = |name: &str| match in_query {
+        Some(_) => query.get(&format!("X-Amz-{name}")).map(String::as_str),
+        None => request.header("authorization").split_once(&format!("{name}="))?.1.split(',').next(),
+    };
+    let (signature, time, payload) = match &in_query {
+        Some(signature) => (signature.as_str(), field("Date")?, "UNSIGNED-PAYLOAD"),
+        None => (field("Signature")?, request.header("x-amz-date"), request.header("x-amz-content-sha256")),
+    };
+    let names = field("SignedHeaders").filter(|names| names.contains("host") && !payload.is_empty())?;
+    let headers: String = names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
+    let pairs: Vec<_> =
+        query.iter().map(|(key, value)| format!("{key}={}", encode(value).replace('/', "%2F"))).collect();
+    let (method, path, pairs) = (&request.method, encode(&request.path()), pairs.join("&"));
+    let credential = format!("{KEY_ID}/{}/{REGION}/s3/aws4_request", time.get(..8)?);
+    let expected = sign(time, &format!("{method}\n{path}\n{pairs}\n{headers}\n{names}\n{payload}"));
+    Some(field("Credential")? == credential && signature == expected)
+}
