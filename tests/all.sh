@@ -7,12 +7,12 @@ cd "$(dirname "$0")/.."
 logs=${ALL_LOGS:-$(mktemp -d /tmp/shoal-all-XXXXXX)}
 mkdir -p "$logs"
 
-# The last release whose nydusd has failover layout 1: upgrades from it and rollbacks are tested.
+# The last release whose nydusd has failover layout 1: upgrades from it and rollbacks are tested. Its mirror knows no sources.
 released=$(realpath -m "${CARGO_TARGET_DIR:-target}/released")
 mkdir -p "$released/source"
 git archive d2a6b1c | tar -x -C "$released/source"
-cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd
-export SHOAL_RELEASED=$released/debug/nydusd
+cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd --bin nydus-p2p
+export SHOAL_RELEASED=$released/debug/nydusd SHOAL_RELEASED_MIRROR=$released/debug/nydus-p2p
 
 outcome=green
 RUSTC_WORKSPACE_WRAPPER="$PWD/tests/lint.sh" SHOAL_ALL=1 \

@@ -24,9 +24,9 @@ use crate::node::{Node, ask, cluster_with, until};
 use crate::registry::{Registry, blob, random_bytes};
 
 /// A member that answers every piece request with wrong bytes, and attests them as the registry's.
-struct MaliciousPeer {
+pub(crate) struct MaliciousPeer {
     identity: Arc<Identity>,
-    reported: AtomicUsize,
+    pub(crate) reported: AtomicUsize,
     /// The size that it claims for every blob, which it declares public; zero makes no claim.
     size: AtomicU64,
     /// How often it has made that claim.
@@ -67,7 +67,7 @@ impl PeerHandler for MaliciousPeer {
 
 impl MaliciousPeer {
     /// Starts one as a member of the cluster of `node`.
-    async fn join(node: &Node) -> (Arc<Self>, Member, TempDir) {
+    pub(crate) async fn join(node: &Node) -> (Arc<Self>, Member, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         std::fs::copy(node.dir.path().join("key"), &key).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Most tests run against in-process servers with a minimal HTTP implementation ([`server`]), which can misbehave as no HTTP library would.
 //! Timeouts are short; no test depends on how long something takes, only on its outcome and its number of requests. `nydus-p2p` is tested
-//! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`]).
+//! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`], [`sources`]).
 #![expect(clippy::print_stdout, reason = "a failed test shows the logs of its nodes")]
 
 mod auth;
@@ -28,6 +28,7 @@ mod registry;
 mod released;
 mod routes;
 mod server;
+mod sources;
 mod swarm;
 mod tls;
 mod uploads;

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -33,8 +33,15 @@ impl Node {
 
     /// The same with additional keys of `[swarm]`.
     pub(crate) fn start_with(registry: &str, key: u8, seeds: &[&Node], keys: &str) -> Self {
+        let mut node = Self::prepare(registry, key, seeds, keys);
+        node.run();
+        node
+    }
+
+    /// The same without starting it.
+    pub(crate) fn prepare(registry: &str, key: u8, seeds: &[&Node], keys: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut node = Self { dir, child: None, listen: String::new(), metrics: String::new(), swarm: String::new() };
+        let node = Self { dir, child: None, listen: String::new(), metrics: String::new(), swarm: String::new() };
         let seeds: Vec<String> = seeds.iter().map(|seed| format!("{:?}", seed.swarm)).collect();
         let path = node.dir.path().join("key");
         std::fs::write(&path, hex::encode([key; 32])).unwrap();
@@ -50,15 +57,18 @@ impl Node {
             seeds = seeds.join(", "),
         );
         std::fs::write(node.dir.path().join("config.toml"), text).unwrap();
-        node.run();
         node
     }
 
     pub(crate) fn run(&mut self) {
+        self.run_as(program());
+    }
+
+    pub(crate) fn run_as(&mut self, mut program: Command) {
         let before = self.log().len();
         let log = std::fs::File::options().append(true).create(true).open(self.dir.path().join("log")).unwrap();
         let config = self.dir.path().join("config.toml");
-        let child = program().arg("--config").arg(config).stdin(Stdio::null()).stderr(log).spawn().unwrap();
+        let child = program.arg("--config").arg(config).stdin(Stdio::null()).stderr(log).spawn().unwrap();
         self.child = Some(child);
         let line = until(self.dir.path(), || {
             self.log()[before..].lines().find(|line| line.contains("nydus-p2p is ready")).map(str::to_owned)
@@ -69,12 +79,17 @@ impl Node {
 
     /// Restarts the node with `part` of its configuration replaced.
     pub(crate) fn configure(&mut self, part: &str, instead: &str) {
+        self.edit(part, instead);
+        self.kill(Signal::SIGKILL);
+        self.run();
+    }
+
+    /// Replaces `part` of the configuration for the next start.
+    pub(crate) fn edit(&self, part: &str, instead: &str) {
         let config = self.dir.path().join("config.toml");
         let text = std::fs::read_to_string(&config).unwrap();
         assert!(text.contains(part), "{text}");
         std::fs::write(&config, text.replace(part, instead)).unwrap();
-        self.kill(Signal::SIGKILL);
-        self.run();
     }
 
     pub(crate) fn log(&self) -> String {

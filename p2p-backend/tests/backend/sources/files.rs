@@ -1,0 +1,109 @@
+//! Files of HTTP servers and S3.
+
+use std::process::Command;
+
+use nydus_test_support::needs::{Need, met};
+use nydus_test_support::sources::files::{KEY_ID, REGION, SECRET};
+
+use super::*;
+
+#[test]
+fn only_strong_etags_are_shared() {
+    let origins = Origins::start();
+    let (files, nodes) = (&origins.files, cluster(&vec![origins.sources(); 2]));
+    for (seed, name, copies) in [(1, "strong", 1), (2, "weak", 3), (3, "untagged", 3), (4, "unsized", 3)] {
+        let (content, path) = (Content::noise(seed, 3 * MIB), format!("/files/data/a%20b/{name}"));
+        files.put(&format!("/public/a b/{name}"), &Content::noise(seed, 3 * MIB));
+        files.server.take_requests();
+        for node in [&nodes[0], &nodes[1], &nodes[0]] {
+            assert_whole(&get(node, &path, &[]), &content);
+        }
+        let whole_reads = files
+            .server
+            .take_requests()
+            .into_iter()
+            .filter(|request| request.method == "GET" && request.header("range").is_empty());
+        let sent = std::mem::take(&mut files.server.state().sent);
+        assert!(
+            if copies == 1 { sent <= content.size * 105 / 100 } else { whole_reads.count() >= copies },
+            "{name}: {sent} bytes"
+        );
+    }
+    assert_status(&get(&nodes[0], "/files/data/missing", &[]), &[404]);
+}
+
+#[test]
+fn changed_file_is_never_mixed() {
+    let origins = Origins::start();
+    let (files, node) = (&origins.files, origins.node());
+    for name in ["careful", "careless"] {
+        let (old, new) = (Content::noise(1, 24 * MIB), Content::noise(2, 24 * MIB));
+        let (at_origin, path) = (format!("/public/{name}"), format!("/files/data/{name}"));
+        files.put(&at_origin, &old);
+        files.server.state().sent = 0;
+        let start = get(&node, &path, &["Range: bytes=0-1999999"]);
+        assert!(start.status == 206 && start.body == old.bytes()[..2_000_000], "{start:?}");
+        files.put(&at_origin, &new);
+        assert!(files.server.state().sent < old.size, "the node has all of the old version");
+
+        let answer = get(&node, &path, &[]);
+        let is_one_version = [&old, &new].iter().any(|version| version.bytes().starts_with(&answer.body));
+        assert!(answer.status >= 500 || (answer.status == 200 && is_one_version), "{name}: {answer:?}");
+        assert_whole(&get(&node, &path, &[NO_CACHE]), &new);
+        assert_whole(
+            &get(&node, &path, &["Range: bytes=2000000-", &format!("If-Range: {}", start.header("etag"))]),
+            &new,
+        );
+    }
+}
+
+#[test]
+fn presigned_callers_share_bytes() {
+    let origins = Origins::start();
+    let (files, content, nodes) = (&origins.files, Content::noise(1, 5 * MIB), cluster(&vec![origins.sources(); 2]));
+    files.put("/public/signed", &content);
+    for (expires, node) in (600..).zip(&nodes) {
+        let query = files.presign("/public/signed", expires);
+        assert_whole(&get(node, &format!("/files/data/signed?{query}"), &[]), &content);
+        for query in [String::new(), format!("?{}", files.presign("/public/other", expires))] {
+            assert_status(&get(node, &format!("/files/data/signed{query}"), &[]), &[403]);
+        }
+        assert!(
+            nodes.iter().all(|node| !node.log().contains(query.rsplit('=').next().unwrap())),
+            "a signature is in a log"
+        );
+    }
+    assert!(files.server.state().sent <= content.size * 105 / 100);
+}
+
+#[test]
+fn lent_s3_account_signs_requests() {
+    if !met(&[Need::Program("curl")]) {
+        return;
+    }
+    let origins = Origins::start();
+    let (files, content, bucket) =
+        (&origins.files, Content::noise(1, 2 * MIB), format!("{}/signed/", origins.files.server.url()));
+    files.put("/signed/plain", &Content::of("plain"));
+    files.put("/signed/year=2026/a b+ü(1).bin", &content);
+    // curl confirms that the mock verifies signatures as S3 does.
+    for (secret, body) in [(SECRET, "plain"), ("wrong", "")] {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-qs",
+            "--noproxy",
+            "*",
+            "--aws-sigv4",
+            &format!("aws:amz:{REGION}:s3"),
+            "-u",
+            &format!("{KEY_ID}:{secret}"),
+        ]);
+        let output =
+            curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", &format!("{bucket}plain")]).output().unwrap();
+        assert!(output.status.success() && output.stdout == body.as_bytes(), "{output:?}");
+    }
+    let (lend, _secret) = access::lend(SECRET, &format!("username = {KEY_ID:?}\ns3_region = {REGION:?}"));
+    let node = cluster(&[source("bucket", "files", &bucket) + &lend]).remove(0);
+    assert_whole(&get(&node, "/files/bucket/year=2026/a%20b+%C3%BC(1).bin", &[]), &content);
+    assert!(!node.log().contains(SECRET));
+}

@@ -1,0 +1,178 @@
+//! One node in front of a hub.
+
+use nydus_test_support::sources::clients::installed;
+use nydus_test_support::sources::hub::TOKEN;
+use serde_json::Value;
+
+use super::*;
+
+fn json(answer: &Answer) -> Value {
+    assert_status(answer, &[200]);
+    serde_json::from_slice(&answer.body).unwrap()
+}
+
+#[test]
+fn real_clients_work_unchanged() {
+    if !installed() {
+        return;
+    }
+    let origins = Origins::start();
+    let (hub, files, gated, rows) = (&origins.hub, model(1, 2 * MIB), model(2, MIB), Content::noise(3, MIB));
+    hub.push("org/paged", &files);
+    hub.push("org/bert", &files);
+    hub.push("org/gated", &gated);
+    hub.push("datasets/org/rows", &[("data/train.parquet", rows.clone())]);
+    [&hub.server, &hub.cdn].iter().for_each(|server| server.state().finds_callers = true);
+    let node = origins.node();
+    for client in ["current", "old"] {
+        let (user, python) = (user(), format!("{client}/bin/python"));
+        let words = [&python, "-c", include_str!("hub_client.py"), TOKEN, client];
+        user.run(&words, &[("HF_ENDPOINT", &url(&node, "/hf/hub"))]).unwrap();
+        assert_model(&user, &files);
+        assert_saved(&user, "rows/data/train.parquet", &rows);
+        assert_saved(&user, "gated", &gated[0].1);
+    }
+    for request in [hub.server.take_requests(), hub.cdn.take_requests()].concat() {
+        assert_eq!(request.caller, Some(pid(&node)), "a client bypassed the mirror: {request:?}");
+        assert!(!request.target.contains("xet-read-token"), "a client turned to Xet: {request:?}");
+    }
+}
+
+#[test]
+fn answers_hide_xet_and_redirects() {
+    let origins = Origins::start();
+    let (hub, mut files) = (&origins.hub, model(1, 9 * MIB));
+    files.push(("vast.gguf", Content::noise(2, 50_000_000_001)));
+    let (commit, node) = (hub.push("org/paged", &files), origins.node());
+
+    // As llama.cpp: the commit from `refs`, only the first page of the tree, and a file.
+    assert_eq!(json(&get(&node, "/hf/hub/api/models/org/paged/refs", &[]))["branches"][0]["targetCommit"], commit);
+    let tree = get(&node, &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true"), &[]);
+    assert!(!tree.text().contains("xetHash") && tree.header("link").is_empty(), "{tree:?}");
+    let (entries, base) = (json(&tree), format!("/hf/hub/org/paged/resolve/{commit}"));
+    for (path, content) in &files[..3] {
+        let entry = entries.as_array().unwrap().iter().find(|entry| entry["path"] == *path).unwrap();
+        let etag = entry["lfs"].get("oid").unwrap_or(&entry["oid"]).to_string();
+        let answer = head(&node, &format!("{base}/{path}"), &[]);
+        let stated = ["x-repo-commit", "etag", "content-length"].map(|name| answer.header(name));
+        assert_eq!((answer.status, stated), (200, [&commit, &etag, &content.size.to_string()].map(String::as_str)));
+        assert!(!format!("{:?}", answer.headers).contains("xet"), "{answer:?}");
+    }
+
+    // The first read has a range, to which the hub would bind its signature.
+    let (weights, bytes) = (format!("{base}/model.safetensors"), files[0].1.bytes());
+    for (range, part) in [("5000000-5000099", &bytes[5_000_000..5_000_100]), ("-10", &bytes[bytes.len() - 10..])] {
+        let answer = get(&node, &weights, &[&format!("Range: bytes={range}")]);
+        assert!(answer.status == 206 && answer.body == part, "{answer:?}");
+    }
+    assert_whole(&get(&node, &weights, &[]), &files[0].1);
+    assert_status(&get(&node, &weights, &["Range: bytes=99999999-"]), &[416]);
+    let resolves = hub.server.take_requests().into_iter().filter(|request| request.path().ends_with(".safetensors"));
+    assert!(resolves.count() <= 2);
+    assert!(hub.cdn.take_requests().iter().all(|request| request.target.ends_with("Signature=any")));
+
+    let vast = head(&node, &format!("{base}/vast.gguf"), &[]);
+    assert!(
+        vast.status == 200 && ["content-length", "x-linked-size"].map(|name| vast.header(name)) == [""; 2],
+        "{vast:?}"
+    );
+    // Clients that have a tree from the hub itself ask for this.
+    let token = get(&node, &format!("/hf/hub/api/models/org/paged/xet-read-token/{commit}"), &[]);
+    assert_eq!(json(&token)["accessToken"], "xet");
+    assert_status(&get(&node, "/hf/hub/api/agent-harnesses", &[]), &[404]);
+}
+
+#[test]
+fn failures_are_relayed_as_clients_need() {
+    let origins = Origins::start();
+    origins.hub.push("org/model", &model(1, MIB));
+    let (node, path) = (origins.node(), "/hf/hub/org/model/resolve/main/model.safetensors");
+    let missing = head(&node, "/hf/hub/org/model/resolve/main/missing", &[]);
+    assert_eq!((missing.status, missing.header("x-error-code")), (404, "EntryNotFound"));
+    assert_eq!(get(&node, "/hf/hub/api/models/org/missing", &[]).header("x-error-message"), "Sorry: RepoNotFound");
+
+    origins.set(Some(Fault::Status(429)));
+    let limited = get(&node, "/hf/hub/api/models/org/model/revision/main", &[]);
+    assert_eq!((limited.status, limited.header("retry-after")), (429, "1"), "{limited:?}");
+    assert!(limited.header("ratelimit").contains("r=0"), "{limited:?}");
+    // Clients retry a GET after 429, and not after 503. They would remember `EntryNotFound` for ever.
+    for fault in [Fault::Status(503), Fault::Down] {
+        origins.set(Some(fault));
+        let answer = get(&node, path, &[]);
+        assert!(answer.status == 429 && !answer.header("retry-after").is_empty(), "{fault:?}: {answer:?}");
+        assert_status(&head(&node, path, &[]), &[429, 502, 503, 504]);
+    }
+    origins.set(None);
+    assert_whole(&until_served(&node, path), &model(1, MIB)[0].1);
+}
+
+/// Retries as clients do.
+fn until_served(node: &Node, path: &str) -> Answer {
+    crate::node::until(node.dir.path(), || Some(get(node, path, &[])).filter(|answer| answer.status != 429))
+}
+
+#[test]
+fn branch_moves_between_head_and_get() {
+    let origins = Origins::start();
+    let (hub, old, new) = (&origins.hub, model(1, MIB), model(2, MIB));
+    let (first, node) = (hub.push("org/model", &old), origins.node());
+    let at = |revision: &str, path: &str| format!("/hf/hub/org/model/resolve/{revision}/{path}");
+    let heads = [0, 1].map(|file| head(&node, &at("main", old[file].0), &[]));
+    let second = hub.push("org/model", &new);
+    for (file, answer) in heads.iter().enumerate() {
+        let path = at("main", old[file].0);
+        assert_eq!(answer.header("x-repo-commit"), first);
+        assert_eq!(head(&node, &path, &[NO_CACHE]).header("x-repo-commit"), second, "another caller sees the move");
+        // A client reads `Location` if there is one, and stores the bytes under the ETag of its HEAD.
+        let location = answer.headers.get("location").cloned().unwrap_or_else(|| url(&node, &path));
+        assert_whole(&Answer::to("GET", &location, &[]).unwrap(), &old[file].1);
+        assert_whole(&get(&node, &path, &[]), &new[file].1);
+    }
+    hub.server.take_requests();
+    assert_whole(&get(&node, &at(&first, old[0].0), &[NO_CACHE]), &old[0].1);
+    assert!(hub.server.take_requests().is_empty(), "a commit is not revalidated");
+}
+
+#[test]
+fn wrong_bytes_never_complete_a_response() {
+    let origins = Origins::start();
+    let (hub, node) = (&origins.hub, origins.node());
+    // An LFS file, a file in git, and a range that is the whole file.
+    for (seed, server, file, headers) in
+        [(1, &hub.cdn, 0, &[][..]), (2, &hub.server, 1, &[]), (3, &hub.cdn, 0, &["Range: bytes=0-"])]
+    {
+        let files = model(seed, 3 * MIB);
+        let (name, content) = &files[file];
+        let path = format!("/hf/hub/org/model/resolve/{}/{name}", hub.push("org/model", &files));
+        server.state().fault = Some(Fault::Wrong(20));
+        let answer = get(&node, &path, headers);
+        assert_eq!(server.state().fault, None);
+        assert!(answer.status >= 400 || !answer.is_complete || answer.body == content.bytes(), "{answer:?}");
+        if answer.status < 400 && !content.bytes().starts_with(&answer.body) {
+            assert_whole(&get(&node, &path, &[&format!("Range: bytes={}-", answer.body.len())]), content);
+        }
+        assert_whole(&until_served(&node, &path), content);
+    }
+}
+
+#[test]
+fn clients_recover_from_wrong_and_cut_bodies() {
+    if !installed() {
+        return;
+    }
+    let origins = Origins::start();
+    let (hub, node) = (&origins.hub, origins.node());
+    for (seed, client, fault) in
+        [(1, "current", Fault::Wrong(MIB)), (2, "old", Fault::Wrong(MIB)), (3, "current", Fault::Cut(1_500_000))]
+    {
+        // Clients write in blocks of 10 MiB, so they keep nothing of a smaller file that breaks off.
+        let (user, files) = (user(), model(seed, 14 * MIB));
+        let commit = hub.push("org/model", &files);
+        hub.cdn.state().fault = Some(fault);
+        let download = || hf_download(&user, client, &node, &["org/model", "--revision", &commit]);
+        // The old client resumes on its next run.
+        download().or_else(|error| if client == "old" { download() } else { Err(error) }).unwrap();
+        assert_eq!(hub.cdn.state().fault, None);
+        assert_model(&user, &files);
+    }
+}

@@ -1,0 +1,167 @@
+//! pip and uv, and the pages that they get.
+
+use nydus_test_support::sources::clients::installed;
+use nydus_test_support::sources::index::{ACCOUNT, JSON_PAGE, authorization};
+
+use super::*;
+
+/// Publishes `app`, which needs a project with each odd kind of link; returns the payload of all wheels.
+pub(super) fn publish(index: &Index) -> Content {
+    let payload = Content::noise(1, 200_000);
+    for version in ["1.0", "2.0", "9.0"] {
+        index.publish("app", version, &["local-build", "far", "unhashed"], &payload);
+    }
+    for (project, version) in [("local-build", "1.0+cpu"), ("far", "1.0"), ("unhashed", "1.0")] {
+        index.publish(project, version, &[], &payload);
+    }
+    payload
+}
+
+#[track_caller]
+pub(super) fn assert_installed(user: &User, version: &str, payload: &Content) {
+    for file in [&format!("app/{version}"), "local_build/1.0+cpu", "far/1.0", "unhashed/1.0"] {
+        assert_saved(user, &format!("site/{file}.bin"), payload);
+    }
+}
+
+#[test]
+fn pip_and_uv_work_unchanged() {
+    if !installed() {
+        return;
+    }
+    let origins = Origins::start();
+    let (index, payload, node) = (&origins.index, publish(&origins.index), origins.node());
+    [&index.server, &index.cdn].iter().for_each(|server| server.state().finds_callers = true);
+    for (client, until) in [("uv", "--exclude-newer"), ("pip", "--uploaded-prior-to")] {
+        // Version 9.0 is yanked, and 2.0 is from 2022.
+        for (account, source, words, version) in [
+            (String::new(), "pypi", &["app", until, "2021-06-01T00:00:00Z"][..], "1.0"),
+            (String::new(), "torch", &["app"], "2.0"),
+            (format!("{ACCOUNT}@"), "private", &["app"], "2.0"),
+        ] {
+            let user = user();
+            install(&user, client, &format!("http://{account}{}/pypi/{source}/simple/", node.listen), words).unwrap();
+            assert_installed(&user, version, &payload);
+        }
+    }
+    let (pages, files) = (index.server.take_requests(), index.cdn.take_requests());
+    assert!(
+        pages.iter().chain(&files).all(|request| request.caller == Some(pid(&node))),
+        "a client bypassed the mirror"
+    );
+    assert!(files.iter().any(|request| request.target.ends_with(".metadata")));
+    assert!(files.iter().all(|request| request.header("authorization").is_empty()), "another host got the password");
+    for secret in [ACCOUNT, &authorization()] {
+        assert!(!node.log().contains(secret.rsplit([':', ' ']).next().unwrap()));
+    }
+    let wheel = format!("/pypi/private/files/{}/private/packages/app-2.0-py3-none-any.whl", index.server.address);
+    for path in ["/pypi/private/simple/app/", &wheel] {
+        assert_status(&get(&node, path, &[&format!("Authorization: {}", authorization())]), &[200]);
+        let refused = get(&node, path, &[]);
+        assert!(refused.status == 401 && refused.header("www-authenticate").starts_with("Basic"), "{refused:?}");
+    }
+}
+
+#[test]
+fn lock_files_stay_free_of_the_mirror() {
+    if !installed() {
+        return;
+    }
+    let origins = Origins::start();
+    let payload = Content::noise(1, 200_000);
+    origins.index.publish("app", "2.0", &[], &payload);
+    let manual = include_str!("../../../../docs/MODELS.md");
+    let recipe = manual
+        .split("```toml\n")
+        .filter_map(|block| block.split("```").next())
+        .find(|block| block.contains("[[proxy-index]]"))
+        .unwrap();
+    let real_host = recipe.split("/files/").nth(1).unwrap().split('/').next().unwrap();
+    let uv = |user: &User, node: &Node, words: &[&str]| {
+        let recipe =
+            recipe.replace("127.0.0.1:4001", &node.listen).replace(real_host, &origins.index.cdn.address.to_string());
+        let project =
+            "[project]\nname = \"job\"\nversion = \"1\"\nrequires-python = \">=3.8\"\ndependencies = [\"app\"]\n";
+        // The user's home stands for /etc.
+        std::fs::create_dir_all(user.home.path().join("uv")).unwrap();
+        std::fs::write(user.home.path().join("uv/uv.toml"), recipe).unwrap();
+        std::fs::write(user.home.path().join("pyproject.toml"), project).unwrap();
+        user.run(&[&["current/bin/uv"], words].concat(), &[]).unwrap().0
+    };
+    let (author, node) = (user(), origins.node());
+    uv(&author, &node, &["lock"]);
+    let lock = std::fs::read_to_string(author.home.path().join("uv.lock")).unwrap();
+    assert!(
+        lock.contains(&format!("https://{real_host}/packages/ab/cd/app-2.0")) && !lock.contains("127.0.0.1"),
+        "{lock}"
+    );
+
+    // This node is asked for files without their pages.
+    let (job, cold) = (user(), origins.node());
+    std::fs::write(job.home.path().join("uv.lock"), &lock).unwrap();
+    uv(&job, &cold, &["sync", "--frozen"]);
+    uv(&job, &cold, &["sync", "--locked"]);
+    let python = std::fs::read_dir(job.home.path().join(".venv/lib")).unwrap().next().unwrap().unwrap().path();
+    assert_saved(&job, &format!("{}/site-packages/app/2.0.bin", python.display()), &payload);
+
+    let (list, job) = (uv(&author, &node, &["export", "--no-emit-project"]), user());
+    assert!(list.contains("--hash=sha256:") && !list.contains("://"), "{list}");
+    std::fs::write(job.home.path().join("requirements.txt"), list).unwrap();
+    install(&job, "uv", &url(&cold, "/pypi/pypi/simple/"), &["-r", "requirements.txt"]).unwrap();
+    assert_saved(&job, "site/app/2.0.bin", &payload);
+}
+
+#[test]
+fn pages_change_only_in_links() {
+    let origins = Origins::start();
+    let (index, payload, node) = (&origins.index, publish(&origins.index), origins.node());
+    let (page, json) = ("/pypi/pypi/simple/app/", format!("Accept: {JSON_PAGE}"));
+    for accept in [&json, "Accept: text/html"] {
+        let (ours, theirs) = (
+            get(&node, page, &[accept]),
+            Answer::to("GET", &format!("{}/simple/app/", index.server.url()), &[accept]).unwrap(),
+        );
+        assert_eq!(ours.header("content-type"), theirs.header("content-type"));
+        // uv's proxy index needs links that end in the index's own path.
+        let restored = ours.text().replace("../../files/", "http://");
+        let parse = |text: &str| serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text));
+        assert_eq!(parse(&restored), parse(&theirs.text()));
+        assert!(!ours.text().contains("http://"), "{ours:?}");
+        assert_status(&get(&node, page, &[accept, &format!("If-None-Match: {}", ours.header("etag"))]), &[304]);
+    }
+    index.publish("app", "3.0", &[], &payload);
+    assert!(get(&node, page, &[&json, "Cache-Control: max-age=0"]).text().contains("app-3.0"));
+    // A locked release may be newer than the node's copy of its page.
+    let wheel = index.publish("app", "4.0", &[], &payload);
+    assert_whole(&get(&node, &origins.wheel("app-4.0"), &[]), &wheel);
+}
+
+#[test]
+fn wheels_are_checked_against_their_page() {
+    let origins = Origins::start();
+    let (index, node) = (&origins.index, origins.node());
+    let wheel = index.publish("app", "1.0", &[], &Content::noise(1, 3 * MIB));
+    index.cdn.state().fault = Some(Fault::Wrong(MIB));
+    let answer = get(&node, &origins.wheel("app-1.0"), &[]);
+    assert_eq!(index.cdn.state().fault, None);
+    assert!(answer.status >= 500 || !answer.is_complete || answer.body == wheel.bytes(), "{answer:?}");
+    assert_whole(&get(&node, &origins.wheel("app-1.0"), &[]), &wheel);
+
+    index.publish("mishashed", "1.0", &[], &Content::noise(2, MIB));
+    let answer = get(&node, &origins.wheel("mishashed-1.0"), &[]);
+    assert!(answer.status >= 500 || (answer.status == 200 && !answer.is_complete), "{answer:?}");
+}
+
+#[test]
+fn index_failure_is_never_404() {
+    let origins = Origins::start();
+    let (_, node) = (publish(&origins.index), origins.node());
+    assert_status(&get(&node, "/pypi/pypi/simple/missing/", &[]), &[404]);
+    for fault in [Fault::Status(500), Fault::Status(503), Fault::Status(429), Fault::Down] {
+        origins.set(Some(fault));
+        for path in ["/pypi/pypi/simple/app/", &origins.wheel("far-1.0")] {
+            let allowed = [502, 503, 504, if fault == Fault::Status(429) { 429 } else { 502 }];
+            assert_status(&get(&node, path, &[]), &allowed);
+        }
+    }
+}

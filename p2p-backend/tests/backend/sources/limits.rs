@@ -1,0 +1,83 @@
+//! Origins that send very much.
+
+use std::io::Read as _;
+use std::process::{Command, Stdio};
+
+use super::*;
+
+/// Returns the most memory that a node has had, in bytes.
+fn peak_memory(node: &Node) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", pid(node))).unwrap();
+    status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap() << 10
+}
+
+#[test]
+fn huge_page_is_refused_at_the_limit() {
+    let origins = Origins::start();
+    let node = origins.node();
+    let before = peak_memory(&node);
+    for project in ["huge", "huge-unsized"] {
+        let answer = get(&node, &format!("/pypi/pypi/simple/{project}/"), &[]);
+        assert!(answer.status == 502 && answer.text().contains("32 MiB"), "{answer:?}");
+    }
+    let grown = peak_memory(&node) - before;
+    assert!(grown < 80 * MIB, "{grown} bytes of memory");
+}
+
+#[test]
+fn endless_tree_is_paged_through_the_mirror() {
+    let origins = Origins::start();
+    let (hub, files, node) = (&origins.hub, model(1, MIB), origins.node());
+    for (name, entries) in [("endless", 10_000), ("endless-paged", 100)] {
+        let commit = hub.push(&format!("org/{name}"), &files);
+        let tree = format!("/hf/hub/api/models/org/{name}/tree/{commit}?recursive=true");
+        let (mut next, mut paths) = (url(&node, &tree), std::collections::HashSet::new());
+        for pages in 1..=2 {
+            let page = Answer::to("GET", &next, &[]).unwrap();
+            assert_status(&page, &[200]);
+            let listed: Vec<serde_json::Value> = serde_json::from_slice(&page.body).unwrap();
+            paths.extend(listed.iter().map(|entry| entry["path"].to_string()));
+            assert_eq!((listed.len(), paths.len()), (entries, pages * entries));
+            next = page.header("link").strip_prefix('<').unwrap().strip_suffix(">; rel=\"next\"").unwrap().to_owned();
+            assert!(next.starts_with(&url(&node, "/hf/hub/api/")), "{next}");
+        }
+        let behind_proxy = get(&node, &tree, &["X-Forwarded-Proto: https"]);
+        assert!(
+            behind_proxy.header("link").starts_with(&format!("<https://{}/hf/hub/", node.listen)),
+            "{:?}",
+            behind_proxy.headers
+        );
+    }
+    // A part of a tree does not show that a file is missing.
+    let mut files: Vec<_> = (0..120).map(|at| (format!("a{at}"), Content::of(""))).collect();
+    files.push(("last".into(), Content::of("last")));
+    let commit = hub.push("org/paged", &files);
+    assert_status(
+        &get(&node, &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true&expand=false"), &[]),
+        &[200],
+    );
+    assert_whole(&get(&node, &format!("/hf/hub/org/paged/resolve/{commit}/last"), &[]), &files[120].1);
+}
+
+#[test]
+#[ignore = "hashes and writes 10 GB: make test-all runs it"]
+fn ten_gigabytes_pass_in_flat_memory() {
+    let (origins, content) = (Origins::start(), Content::noise(1, 10_000_000_000));
+    origins.hub.push("org/large", &[("weights", content.clone())]);
+    let node = origins.node();
+    let mut curl = Command::new("curl");
+    curl.args(["-qsSf", "--noproxy", "*", &url(&node, "/hf/hub/org/large/resolve/main/weights")]);
+    let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
+    let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
+    let peaks = [0..content.size / 10, content.size / 10..content.size].map(|range| {
+        for part in content.parts(range) {
+            received.resize(part.len(), 0);
+            body.read_exact(&mut received).unwrap();
+            assert!(received == part);
+        }
+        peak_memory(&node)
+    });
+    assert!(curl.wait().unwrap().success());
+    assert!(peaks[1] < peaks[0] + 32 * MIB && peaks[1] < 256 * MIB, "bytes of memory after 1 GB and 10 GB: {peaks:?}");
+    assert!(origins.hub.sent() <= content.size * 105 / 100);
+}
