@@ -1,10 +1,11 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
+//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,sources,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -25,6 +26,7 @@ mod limits;
 mod many_blobs;
 mod reboot;
 mod series;
+mod sources;
 mod starts;
 mod swarm;
 mod warm;
@@ -67,13 +69,14 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 11] = [
+    const PARTS: [&str; 12] = [
         "starts",
         "cold",
         "warm",
         "conversion",
         "swarm",
         "crowds",
+        "sources",
         "many_blobs",
         "reboot",
         "failover",
@@ -92,6 +95,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"crowds") {
         crowds::run(fixture::rounds()?, &interrupted).await?;
     }
+    if parts.contains(&"sources") {
+        sources::run(fixture::rounds()?, &interrupted)?;
+    }
     if parts.contains(&"many_blobs") {
         many_blobs::run()?;
     }
@@ -107,10 +113,8 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"limits") {
         limits::run(fixture::rounds()?).await?;
     }
-    let parts: Vec<&str> = parts
-        .into_iter()
-        .filter(|part| !["swarm", "crowds", "many_blobs", "reboot", "failover", "idle", "limits"].contains(part))
-        .collect();
+    let parts: Vec<&str> =
+        parts.into_iter().filter(|part| ["starts", "cold", "warm", "conversion"].contains(part)).collect();
     if parts.is_empty() {
         return Ok(());
     }
