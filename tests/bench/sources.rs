@@ -123,10 +123,12 @@ impl Lab<'_> {
                 |words, at| format!("{words} part{at}"),
             ),
         };
+        // The mock announces Xet as the hub does, but does not serve it.
+        let variables = [("HF_ENDPOINT", &*endpoint), ("HF_HUB_DISABLE_XET", if is_mirrored { "0" } else { "1" })];
         let begin = Instant::now();
         let users = self.on_nodes(readers, || {
             let user = User::new()?;
-            user.run(&Vec::from_iter(words.split(' ')), &[("HF_ENDPOINT", &endpoint)])?;
+            user.run(&Vec::from_iter(words.split(' ')), &variables)?;
             Ok(user)
         })?;
         let seconds = begin.elapsed().as_secs_f64();
