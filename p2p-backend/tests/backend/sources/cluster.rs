@@ -100,6 +100,7 @@ fn peers_serve_a_day_into_an_outage() {
     nodes.push(prepare(&origins.sources(), nodes.first()));
     nodes[1..].iter_mut().for_each(|node| node.run_as(a_day_later()));
     nodes.iter().for_each(|node| node.wait_for_members(5));
+    assert_ne!(nodes[0].log()[..10], nodes[4].log()[..10], "the date has not changed");
 
     for ((fetcher, reader, files), node) in models.iter().zip(&nodes[3..]) {
         let user = user();

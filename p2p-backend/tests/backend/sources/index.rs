@@ -77,15 +77,18 @@ fn lock_files_stay_free_of_the_mirror() {
         .find(|block| block.contains("[[proxy-index]]"))
         .unwrap();
     let real_host = recipe.split("/files/").nth(1).unwrap().split('/').next().unwrap();
+    let real_index = recipe.split("proxy-for = ").nth(1).unwrap().split_whitespace().next().unwrap();
+    let project = format!(
+        "[project]\nname = 'job'\nversion = '1'\nrequires-python = '>=3.8'\ndependencies = ['app']\n\
+         [[tool.uv.index]]\nurl = {real_index}\ndefault = true\nartifact-base-url = 'https://{real_host}/packages/'\n"
+    );
     let uv = |user: &User, node: &Node, words: &[&str]| {
         let recipe =
             recipe.replace("127.0.0.1:4001", &node.listen).replace(real_host, &origins.index.cdn.address.to_string());
-        let project =
-            "[project]\nname = \"job\"\nversion = \"1\"\nrequires-python = \">=3.8\"\ndependencies = [\"app\"]\n";
         // The user's home stands for /etc.
         std::fs::create_dir_all(user.home.path().join("uv")).unwrap();
         std::fs::write(user.home.path().join("uv/uv.toml"), recipe).unwrap();
-        std::fs::write(user.home.path().join("pyproject.toml"), project).unwrap();
+        std::fs::write(user.home.path().join("pyproject.toml"), &project).unwrap();
         user.run(&[&["current/bin/uv"], words].concat(), &[]).unwrap().0
     };
     let (author, node) = (user(), origins.node());
