@@ -117,6 +117,10 @@ fn peers_serve_a_day_into_an_outage() {
         assert!(stale.status == 200 && stale.header("warning").starts_with("110"), "{stale:?}");
         assert_status(&get(node, &gated, &[&token]), &[429, 502, 503, 504]);
     }
+    let mut strict = prepare(&format!("trust = \"proof\"\n{}", origins.sources()), nodes.first());
+    strict.run_as(a_day_later());
+    strict.wait_for_members(6);
+    assert_status(&get(&strict, "/hf/hub/api/models/org/current/revision/main", &[]), &[429, 502, 503, 504]);
 }
 
 /// Two of four nodes run this program, without sources.

@@ -1,5 +1,6 @@
 //! One node in front of a hub.
 
+use nix::sys::signal::Signal;
 use nydus_test_support::sources::clients::installed;
 use nydus_test_support::sources::hub::TOKEN;
 use serde_json::Value;
@@ -137,21 +138,63 @@ fn branch_moves_between_head_and_get() {
 fn wrong_bytes_never_complete_a_response() {
     let origins = Origins::start();
     let (hub, node) = (&origins.hub, origins.node());
-    // An LFS file, a file in git, and a range that is the whole file.
-    for (seed, server, file, headers) in
-        [(1, &hub.cdn, 0, &[][..]), (2, &hub.server, 1, &[]), (3, &hub.cdn, 0, &["Range: bytes=0-"])]
-    {
-        let files = model(seed, 3 * MIB);
-        let (name, content) = &files[file];
-        let path = format!("/hf/hub/org/model/resolve/{}/{name}", hub.push("org/model", &files));
+    let long_name = "long/".repeat(120) + "name";
+    for (seed, server, name, size, first) in [
+        (1, &hub.cdn, "lfs", 3 * MIB, None),
+        (2, &hub.server, "git", 90_000, None),
+        (3, &hub.cdn, "range", 3 * MIB, Some(0)),
+        (4, &hub.cdn, "resumed", 3 * MIB, Some(10)),
+        (5, &hub.cdn, &long_name, 3 * MIB, None),
+    ] {
+        let content = Content::noise(seed, size);
+        let path = format!("/hf/hub/org/model/resolve/{}/{name}", hub.push("org/model", &[(name, content.clone())]));
+        let (bytes, from) = (content.bytes(), |first: usize| format!("Range: bytes={first}-"));
         server.state().fault = Some(Fault::Wrong(20));
-        let answer = get(&node, &path, headers);
+        let answer = get(&node, &path, first.map(from).as_deref().as_slice());
         assert_eq!(server.state().fault, None);
-        assert!(answer.status >= 400 || !answer.is_complete || answer.body == content.bytes(), "{answer:?}");
-        if answer.status < 400 && !content.bytes().starts_with(&answer.body) {
-            assert_whole(&get(&node, &path, &[&format!("Range: bytes={}-", answer.body.len())]), content);
+        let rest = &bytes[first.filter(|_| answer.status == 206).unwrap_or(0)..];
+        assert!(answer.status >= 400 || !answer.is_complete || answer.body == rest, "{name}: {answer:?}");
+        if answer.status < 400 && !rest.starts_with(&answer.body) {
+            assert_whole(&get(&node, &path, &[&from(answer.body.len())]), &content);
         }
-        assert_whole(&until_served(&node, &path), content);
+        assert_whole(&until_served(&node, &path), &content);
+    }
+}
+
+#[test]
+fn spoilt_resume_starts_over_after_a_restart() {
+    let origins = Origins::start();
+    let (hub, mut node) = (&origins.hub, origins.node());
+    let files = [("spoilt", Content::noise(1, 3 * MIB)), ("sound", Content::noise(2, 3 * MIB))];
+    let base = format!("/hf/hub/org/model/resolve/{}", hub.push("org/model", &files));
+    hub.cdn.state().fault = Some(Fault::Wrong(20));
+    let broken = get(&node, &format!("{base}/spoilt"), &[]);
+    assert!(!broken.is_complete && !files[0].1.bytes().starts_with(&broken.body), "{broken:?}");
+    node.kill(Signal::SIGTERM);
+    node.run();
+    assert_whole(&get(&node, &format!("{base}/spoilt"), &["Range: bytes=1000-"]), &files[0].1);
+
+    assert_whole(&get(&node, &format!("{base}/sound"), &[]), &files[1].1);
+    let rest = get(&node, &format!("{base}/sound"), &["Range: bytes=1000-"]);
+    assert!(rest.status == 206 && rest.body == files[1].1.bytes()[1000..], "{rest:?}");
+}
+
+#[test]
+fn refusal_ends_service_in_an_outage() {
+    let origins = Origins::start();
+    origins.hub.push("org/model", &model(1, MIB));
+    let node = origins.node();
+    let failed = &[401, 429, 502, 503, 504][..];
+    for (fault, statuses) in [
+        (None, &[200][..]),
+        (Some(Fault::Status(429)), &[200]),
+        (Some(Fault::Status(401)), &[401]),
+        (Some(Fault::Down), failed),
+    ] {
+        origins.set(fault);
+        for path in ["/hf/hub/api/models/org/model/revision/main", "/hf/hub/org/model/resolve/main/config.json"] {
+            assert_status(&get(&node, path, &[NO_CACHE]), statuses);
+        }
     }
 }
 
@@ -171,7 +214,10 @@ fn clients_recover_from_wrong_and_cut_bodies() {
         hub.cdn.state().fault = Some(fault);
         let download = || hf_download(&user, client, &node, &["org/model", "--revision", &commit]);
         // The old client resumes on its next run.
-        download().or_else(|error| if client == "old" { download() } else { Err(error) }).unwrap();
+        let first_run = download();
+        let has_broken_off = first_run.as_ref().map_or(true, |errors| errors.contains("Trying to resume"));
+        assert!(has_broken_off || fault != Fault::Wrong(MIB), "{client} got no wrong bytes: {first_run:?}");
+        first_run.or_else(|error| if client == "old" { download() } else { Err(error) }).unwrap();
         assert_eq!(hub.cdn.state().fault, None);
         assert_model(&user, &files);
     }
