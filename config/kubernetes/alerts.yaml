@@ -4,9 +4,11 @@ groups:
     rules:
       - alert: ShoalReadsFail
         # A series begins with its first failure, which increase() does not see. The pod's name is left out: a new pod is no new failure.
+        # Nor is a series new after some missed scrapes.
         expr: >-
           sum without (pod) (increase(nydusd_failed_reads_total[10m])) > 0
-          or (sum without (pod) (nydusd_failed_reads_total) unless sum without (pod) (nydusd_failed_reads_total offset 10m))
+          or (sum without (pod) (nydusd_failed_reads_total)
+            unless sum without (pod) (last_over_time(nydusd_failed_reads_total[10m] offset 10m)))
         labels: {severity: critical}
         annotations:
           summary: "Containers of {{ $labels.image }} on {{ $labels.instance }} get I/O errors: {{ $labels.cause }}"

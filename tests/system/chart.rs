@@ -75,3 +75,13 @@ fn bad_values_are_refused_by_name() {
         assert!(error.split_once("Error:").is_some_and(|(_, reason)| reason.contains(named)), "{error}");
     }
 }
+
+#[test]
+fn alerts_fire_for_their_causes_only() -> Result<()> {
+    let Some(promtool) = program("promtool") else {
+        skip_optional("promtool");
+        return Ok(());
+    };
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("k8s/alerts.yaml");
+    run(Command::new(promtool).args(["test", "rules"]).arg(tests)).map(drop)
+}

@@ -1,0 +1,56 @@
+# For `promtool test rules`. Each series has one value a minute.
+rule_files: [../../config/kubernetes/alerts.yaml]
+tests:
+  - name: a first and a later failure fire for ten minutes each
+    interval: 1m
+    input_series:
+      - {series: 'nydusd_failed_reads_total{instance="n1", image="app", cause="denied", pod="a"}', values: _x4 1x24 2x30}
+    alert_rule_test:
+      - {alertname: ShoalReadsFail, eval_time: 3m}
+      - alertname: ShoalReadsFail
+        eval_time: 4m
+        exp_alerts: &reads
+          - exp_labels: {severity: critical, instance: n1, image: app, cause: denied}
+            exp_annotations: {summary: "Containers of app on n1 get I/O errors: denied"}
+      - {alertname: ShoalReadsFail, eval_time: 20m}
+      - {alertname: ShoalReadsFail, eval_time: 30m, exp_alerts: *reads}
+      - {alertname: ShoalReadsFail, eval_time: 45m}
+
+  - name: a new installer's pod is no new failure
+    interval: 1m
+    input_series:
+      - {series: 'nydusd_failed_reads_total{instance="n1", image="app", cause="denied", pod="a"}', values: 3x19 stale}
+      - {series: 'nydusd_failed_reads_total{instance="n1", image="app", cause="denied", pod="b"}', values: _x21 3x20}
+    alert_rule_test:
+      - {alertname: ShoalReadsFail, eval_time: 22m}
+      - {alertname: ShoalReadsFail, eval_time: 30m}
+      - {alertname: ShoalReadsFail, eval_time: 32m}
+
+  - name: only a lasting split fires
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_swarm_members{instance="n1"}', values: 2x30}
+      - {series: 'nydus_p2p_swarm_members{instance="n2"}', values: 2x4 1x25}
+    alert_rule_test:
+      - {alertname: ShoalClusterSplit, eval_time: 15m}
+      - alertname: ShoalClusterSplit
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n2}
+            exp_annotations: {summary: The mirror on n2 knows only 1 members}
+
+  - name: either counter of corrupt data fires, once for a mirror
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_swarm_quarantines_total{instance="n1"}', values: 0x4 1x80}
+      - {series: 'nydus_p2p_digest_mismatch_blobs_total{instance="n1"}', values: 0x9 1x80}
+    alert_rule_test:
+      - {alertname: ShoalCorruptData, eval_time: 4m}
+      - alertname: ShoalCorruptData
+        eval_time: 6m
+        exp_alerts: &corrupt
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations: {summary: The mirror on n1 has received corrupt data}
+      - {alertname: ShoalCorruptData, eval_time: 30m, exp_alerts: *corrupt}
+      - {alertname: ShoalCorruptData, eval_time: 67m, exp_alerts: *corrupt}
+      - {alertname: ShoalCorruptData, eval_time: 75m}
