@@ -1,21 +1,30 @@
 //! `shoal-node doctor` on a node that is broken in one way at a time.
 
+use std::fmt::Debug;
 use std::fs;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use axum::http::StatusCode;
 use nydus_tests::image::{self, estargz, smoke};
-use nydus_tests::needs::{CONTAINERD, met};
+use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{Process, READY_TIMEOUT, bin, nydusify, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::basic_auth::BasicAuthProxy;
+use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault};
+use nydus_tests::registry::static_content::{StaticRegistry, descriptor};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
+use tokio::net::{TcpListener, UnixListener};
+
+const KEYCHAIN: (&str, &str, &str) = ("snapshotter.toml", "", "[remote.auth]\nenable_cri_keychain = true");
+
+fn doctor(node: &Node, image: Option<&str>) -> Result<String> {
+    report(Command::new(bin("shoal-node")?), node, image)
+}
 
 /// Returns the report, and checks that the exit status agrees with it.
-fn doctor(node: &Node, image: Option<&str>) -> Result<String> {
-    let mut command = Command::new(bin("shoal-node")?);
+fn report(mut command: Command, node: &Node, image: Option<&str>) -> Result<String> {
     command.current_dir(&node.dir).env("DOCKER_CONFIG", node.dir.join("docker")).arg("doctor").args(image);
     command.args(["--containerd", "ctd/c.sock", "--config", "snapshotter.toml", "--mirror-config", "p2p.toml"]);
     let output = command.output()?;
@@ -36,6 +45,10 @@ fn ensure_found(report: &str, part: &str, problem: &str, fix: &str) -> Result<()
 
 /// Returns the report with some replacements in the node's files. An empty pattern appends.
 fn broken(node: &Node, edits: &[(&str, &str, &str)]) -> Result<String> {
+    broken_for(node, None, edits)
+}
+
+fn broken_for(node: &Node, image: Option<&str>, edits: &[(&str, &str, &str)]) -> Result<String> {
     let mut originals = Vec::new();
     for (name, old, new) in edits {
         let (path, text) = (node.dir.join(name), fs::read_to_string(node.dir.join(name))?);
@@ -43,15 +56,28 @@ fn broken(node: &Node, edits: &[(&str, &str, &str)]) -> Result<String> {
         fs::write(&path, if old.is_empty() { format!("{text}\n{new}") } else { text.replacen(old, new, 1) })?;
         originals.push((path, text));
     }
-    let report = doctor(node, None);
+    let report = doctor(node, image);
     originals.into_iter().rev().try_for_each(|(path, text)| fs::write(path, text))?;
     report
+}
+
+/// Answers every request alike, until the runtime ends.
+fn answer(listener: impl axum::serve::Listener<Addr: Debug>, status: StatusCode, body: String) {
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(async move || (status, body))).into_future());
+}
+
+/// Returns the address of a new server with one answer.
+async fn server(status: StatusCode, body: String) -> Result<String> {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+    let address = listener.local_addr()?.to_string();
+    answer(listener, status, body);
+    Ok(address)
 }
 
 /// One test, because every doctor on this machine would see its kubelet.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_problem_has_its_fix() -> Result<()> {
-    if !met(CONTAINERD) {
+    if !met(CONTAINERD) || !met(&[Need::Program("systemctl")]) {
         return Ok(());
     }
     let scratch = Scratch::new("doctor")?;
@@ -63,9 +89,13 @@ async fn each_problem_has_its_fix() -> Result<()> {
     ensure!(report.lines().filter(|line| line.starts_with("ok")).count() == 9, "{report}");
 
     images(&node, &registry, &scratch).await?;
+    manifests(&node).await?;
     files(&node, &scratch)?;
+    answers(&node).await?;
+    host(&node)?;
     kubelet(&node)?;
     layers(&mut node, &registry).await?;
+    containerd(&mut node)?;
 
     node.mirror.crash()?;
     node.snapshotter.crash()?;
@@ -99,11 +129,115 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
         (name("both"), "takes the original", "--merge-platform"),
         (name("absent"), "404", "the tag"),
         (format!("{}/app:nydus", private.host), "401", "docker login"),
+        (format!("{}/app:1", server(StatusCode::GONE, String::new()).await?), "410", "check the registry"),
         ("Not An Image".to_owned(), "does not name", "name an image"),
     ] {
         ensure_found(&doctor(node, Some(&image))?, "image", problem, fix)?;
     }
+    let (snapshotter, template) = ("snapshotter.toml", "nydusd-config.json");
+    let (estargz, behind) = (name("estargz"), |proxy: &BasicAuthProxy| format!("{}/app:nydus", proxy.host));
+    let only_tls = (template, r#""http","skip_verify":true"#, r#""https""#);
+    for (image, edit, problem, fix) in [
+        (&estargz, (snapshotter, "", "[experimental]\nenable_stargz = false"), "turned off", "enable_stargz = true"),
+        (&estargz, (snapshotter, "[daemon]", "[daemon]\nnydusimage_path = '/absent'"), "is missing", "nydusimage_path"),
+        (&estargz, (template, "\"scheme\"", "\"ca_cert_files\":[\"p2p.toml\"],\"scheme\""), "p2p.toml", "correct"),
+        (&behind(&open), only_tls, "cannot read", "ca_cert_files or scheme"),
+        (&behind(&private), KEYCHAIN, "401", "start a pod of it"),
+    ] {
+        ensure_found(&broken_for(node, Some(image), &[edit])?, "image", problem, fix)?;
+    }
+    open.fail(Some(Fault::Status(403)));
+    ensure_found(&doctor(node, Some(&behind(&open)))?, "image", "read errors", "docker login")
+}
+
+/// Images that a converter does not make.
+async fn manifests(node: &Node) -> Result<()> {
+    let registry = StaticRegistry::start().await?;
+    let plain = descriptor("application/vnd.oci.image.layer.v1.tar+gzip", b"absent");
+    let mut estargz = plain.clone();
+    estargz["annotations"] = json!({"containerd.io/snapshot/stargz/toc.digest": plain["digest"]});
+    let foreign = json!({"digest": plain["digest"], "platform": {"os": "windows", "architecture": "amd64"}});
+    for (document, problem, fix) in [
+        (json!({"manifests": [foreign]}), "has no image for linux/", "this platform"),
+        (json!({"config": {}, "layers": [plain, estargz]}), "lowest layer", "nydusify convert"),
+        (json!({"config": {}, "layers": [estargz]}), "read errors", "copy the image again"),
+    ] {
+        registry.repository("app").document_as("1", "application/vnd.oci.image.manifest.v1+json", &document);
+        ensure_found(&doctor(node, Some(&format!("{}/app:1", registry.host)))?, "image", problem, fix)?;
+    }
     Ok(())
+}
+
+/// What the snapshotter says of its daemons, and the mirror of its cluster.
+async fn answers(node: &Node) -> Result<()> {
+    let dead = json!([{"id": "dead", "api_socket": node.dir.join("absent.sock"), "reference": 1}]);
+    for (name, list, problem, fix) in [
+        ("dead.sock", dead, "daemon dead does not answer", "logs/dead/nydusd.log"),
+        ("odd.sock", json!([{}]), "missing field", "restart the snapshotter"),
+    ] {
+        answer(UnixListener::bind(node.dir.join(name))?, StatusCode::OK, list.to_string());
+        let system = format!("[system]\nenable = true\naddress = {:?}", node.dir.join(name));
+        ensure_found(&broken(node, &[("snapshotter.toml", "", &system)])?, "nydusd", problem, fix)?;
+    }
+    for (standing, problems, problem, fix) in [
+        ("ready", &["a peer has another key; copy the key"][..], "another key", "fix: copy the key"),
+        ("ready", &["no seed answers"], "no seed answers", "swarm.seeds"),
+        ("joining", &[], "this node is joining", "nydusctl swarm status"),
+    ] {
+        let status = json!({
+            "standing": standing, "problems": problems, "peer": "", "address": "", "zone": "", "members": 1,
+            "stored_bytes": 0, "registry_bytes": 0, "peer_bytes": 0, "sent_bytes": 0, "quarantines": 0,
+        });
+        let listen = format!("metrics_listen = {:?}\n#", server(StatusCode::OK, status.to_string()).await?);
+        ensure_found(&broken(node, &[("p2p.toml", "metrics_listen", &listen)])?, "cluster", problem, fix)?;
+    }
+    Ok(())
+}
+
+/// Returns the report after `script`, in a mount namespace whose system directories are empty. `fake PROGRAM SCRIPT` replaces a program.
+fn after(node: &Node, script: &str) -> Result<String> {
+    let prepare = r#"for directory in /run /var/lib /etc/systemd/system; do mount -t tmpfs empty $directory; done
+        mkdir /var/lib/shoal-node; journal=/var/lib/shoal-node/journal.json
+        fake() { printf '#!/bin/sh\n%s\n' "$2" >/run/$1; chmod +x /run/$1; mount --bind /run/$1 "$(command -v $1)"; }
+        systemd() { mkdir -p /run/systemd/system; fake systemctl "$1"; }"#;
+    let mut command = Command::new("unshare");
+    command.args([
+        "--mount",
+        "--propagation=private",
+        "sh",
+        "-euc",
+        &format!("{prepare}\n{script}\nexec \"$@\""),
+        "sh",
+    ]);
+    command.arg(bin("shoal-node")?);
+    report(command, node, None)
+}
+
+fn host(node: &Node) -> Result<()> {
+    for (script, part, problem, fix) in [
+        ("systemd 'echo $3=disabled'", "snapshotter", "next boot", "systemctl enable nydus-snapshotter"),
+        ("systemd 'test $3 != UnitFileState'", "snapshotter", "UnitFileState", "systemctl status"),
+        ("fake containerd 'echo containerd v1.5.18'", "containerd", "1.5 is too old", "newer containerd"),
+        ("touch /etc/systemd/system/shoal-retire.service", "containerd", "being removed", "-u shoal-retire"),
+        ("echo '{' >$journal", "containerd", "journal.json", "shoal-node install"),
+        (r#"echo '{"pending": {"kubelet": []}}' >$journal"#, "containerd", "has not finished", "repeat it"),
+        ("mount -t tmpfs empty snap", "containerd", "snap/snapshots", "systemctl restart containerd"),
+    ] {
+        ensure_found(&after(node, script)?, part, problem, fix)?;
+    }
+    Ok(())
+}
+
+fn containerd(node: &mut Node) -> Result<()> {
+    let (path, debug) = (node.dir.join("ctd/config.toml"), node.dir.join("ctd/debug.sock"));
+    let text = fs::read_to_string(&path)?.replacen("runtime_name = \"runc\"", "runtime_name = \"absent\"", 1);
+    fs::write(&path, format!("{text}[debug]\naddress = {debug:?}\n"))?;
+    node.containerd.process.stop(READY_TIMEOUT)?;
+    node.containerd.restart()?;
+    ensure_found(&doctor(node, None)?, "containerd", "CRI has not started", "restart containerd")?;
+    // This socket is containerd's too, but has no gRPC.
+    let report = after(node, "mount --bind ctd/debug.sock ctd/c.sock")?;
+    ensure_found(&report, "containerd", "it does not answer", "journalctl -u containerd")
 }
 
 fn files(node: &Node, scratch: &Scratch) -> Result<()> {
@@ -142,6 +276,8 @@ fn files(node: &Node, scratch: &Scratch) -> Result<()> {
     ensure_found(&report, "containerd", "rejects", "correct")?;
     ensure_found(&report, "nydusd", "ftp", template)?;
     ensure_found(&report, "mirror", "invalid", "p2p.toml")?;
+    let report = broken(node, &[("p2p.toml", "/p2p\"", "/p2p.toml/cache\"")])?;
+    ensure_found(&report, "disk", "cannot measure", "correct that path")?;
     ensure_found(&broken(node, &[(snapshotter, "version = 1", "")])?, "snapshotter", "version = 1", snapshotter)
 }
 
@@ -149,32 +285,48 @@ fn kubelet(node: &Node) -> Result<()> {
     fs::write(node.dir.join("kubelet.yaml"), "kind: KubeletConfiguration\n")?;
     // A process takes its name from the link.
     std::os::unix::fs::symlink("/bin/sh", node.dir.join("kubelet"))?;
-    let mut command = Command::new(node.dir.join("kubelet"));
-    command.current_dir(&node.dir).args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
-    let mut kubelet = Process::start("kubelet", command, &node.dir.join("kubelet.log"))?;
+    let start = || {
+        let mut command = Command::new(node.dir.join("kubelet"));
+        command.current_dir(&node.dir).args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
+        Process::start("kubelet", command, &node.dir.join("kubelet.log"))
+    };
+    let mut kubelet = start()?;
     let endpoint = format!("imageServiceEndpoint: unix://{}/snap.sock", node.dir.display());
-    let (endpoint, keychain) =
-        (("kubelet.yaml", "", &*endpoint), ("snapshotter.toml", "", "[remote.auth]\nenable_cri_keychain = true"));
-    for (edits, problem) in [
-        (&[endpoint][..], "service is off"),
-        (&[keychain], "no pull secrets"),
-        (&[endpoint, keychain], "does not work"),
+    let endpoint = ("kubelet.yaml", "", &*endpoint);
+    for (edits, problem, fix) in [
+        (&[endpoint][..], "service is off", "install --kubelet"),
+        (&[KEYCHAIN], "no pull secrets", "install --kubelet"),
+        (&[endpoint, KEYCHAIN], "does not work", "install --kubelet"),
+        (&[("kubelet.yaml", "", "[")], "not valid YAML", "correct that file"),
     ] {
-        ensure_found(&broken(node, edits)?, "kubelet", problem, "install --kubelet")?;
+        ensure_found(&broken(node, edits)?, "kubelet", problem, fix)?;
     }
+    let report = after(node, "mount -t tmpfs -o size=10m small p2p; fallocate -l 9M p2p/filler")?;
+    ensure_found(&report, "disk", "kubelet evicts pods", "cache prune")?;
+    let mut second = start()?;
+    ensure_found(&doctor(node, None)?, "kubelet", "2 processes", "stop the kubelet")?;
+    second.crash()?;
     Ok(kubelet.crash()?)
 }
 
 async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
     let ctr = |node: &Node, words: &str| run(node.containerd.ctr().args(["-n", "k8s.io"]).args(words.split(' ')));
-    let layer = smoke::noise("discarded", b"data", 4)?;
-    let digest = nydus_rafs::Algorithm::Sha256.digest(&layer.gzip);
-    image::push(&image::client(&registry.host)?, "app", "old", &[layer], json!({})).await?;
-    ctr(node, &format!("images pull --plain-http --snapshotter overlayfs {}/app:old", registry.host))?;
-    ctr(node, &format!("content rm sha256:{digest}"))?;
+    let pull_and_discard = async |node: &Node, snapshotter: &str| {
+        let layer = smoke::noise(snapshotter, b"data", 4)?;
+        let digest = nydus_rafs::Algorithm::Sha256.digest(&layer.gzip);
+        image::push(&image::client(&registry.host)?, "app", snapshotter, &[layer], json!({})).await?;
+        ctr(
+            node,
+            &format!("images pull --plain-http --snapshotter {snapshotter} {}/app:{snapshotter}", registry.host),
+        )?;
+        ctr(node, &format!("content rm sha256:{digest}"))
+    };
+    pull_and_discard(node, "overlayfs").await?;
     ensure_found(&doctor(node, None)?, "containerd", "pods cannot start from", "shoal-node adopt")?;
     run(Command::new(bin("shoal-node")?).arg("adopt").arg("--containerd").arg(&node.containerd.socket))?;
     ensure!(!doctor(node, None)?.contains("PROBLEM"));
+    pull_and_discard(node, "native").await?;
+    ensure_found(&doctor(node, None)?, "containerd", "app:native", "crictl rmi")?;
 
     let overlayfs = node.dir.join("ctd/root/io.containerd.snapshotter.v1.overlayfs/snapshots");
     fs::rename(&overlayfs, overlayfs.with_extension("moved"))?;

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -62,10 +63,16 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
 
 pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &'a PathBuf>, has_kubelet: bool) {
     let mut devices = HashSet::new();
-    for directory in directories.filter(|path| fs::metadata(path).is_ok_and(|found| devices.insert(found.dev()))) {
+    for directory in directories {
+        let disk = match fs::metadata(directory) {
+            // Its program has not made it yet.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Ok(metadata) if !devices.insert(metadata.dev()) => continue,
+            other => other.and_then(|_| Disk::of(directory)),
+        };
         let path = directory.display();
-        let disk = Disk::of(directory).with_context(|| format!("cannot measure {path}"));
-        let Some(disk) = found.check(disk, "repair its file system") else { continue };
+        let disk = disk.with_context(|| format!("cannot measure {path}"));
+        let Some(disk) = found.check(disk, "correct that path, or repair its file system") else { continue };
         let state = format!("{path} has {} of {} free", Size(disk.available), Size(disk.size));
         let fix = "run `nydusctl cache prune`, remove unused images, or enlarge the disk";
         if disk.is_full() {
