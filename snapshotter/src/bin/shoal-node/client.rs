@@ -57,6 +57,12 @@ messages! {
     }
     Data { #[prost(bytes, tag = "2")] data: Vec<u8> }
 
+    UpdateSnapshot {
+        #[prost(string, tag = "1")] snapshotter: String,
+        #[prost(message, optional, tag = "2")] snapshot: Option<Named>,
+        #[prost(message, optional, tag = "3")] mask: Option<Mask>,
+    }
+
     Containers { #[prost(message, repeated, tag = "1")] all: Vec<Container> }
     Container {
         #[prost(string, tag = "1")] id: String,
@@ -198,6 +204,20 @@ impl Client {
         let list: snapshots::ListSnapshotsResponse =
             self.own("snapshots.v1.Snapshots/List", named(snapshotter)).await?;
         Ok(list.info.into_iter().map(|info| (info.name, info.parent)).collect())
+    }
+
+    /// Removes the mark by which clients such as `ctr` exempt a snapshot from the collection of garbage.
+    pub(crate) async fn unroot(&self, snapshotter: &str) -> Result<()> {
+        const ROOT: &str = "containerd.io/gc.root";
+        let list: snapshots::ListSnapshotsResponse =
+            self.own("snapshots.v1.Snapshots/List", named(snapshotter)).await?;
+        for info in list.info.iter().filter(|info| info.labels.contains_key(ROOT)) {
+            let mask = Some(Mask { paths: vec![format!("labels.{ROOT}")] });
+            let request =
+                UpdateSnapshot { snapshotter: snapshotter.to_owned(), snapshot: Some(named(&info.name)), mask };
+            found(self.own::<()>("snapshots.v1.Snapshots/Update", request).await)?;
+        }
+        Ok(())
     }
 
     /// Succeeds if a snapshotter serves this socket.

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nydus_registry::text;
 use nydus_snapshotter::config::Config;
+use tonic::Code;
 
-use crate::client::{CRI_NAMESPACE, Client};
+use crate::client::{self, CRI_NAMESPACE, Client};
 use crate::containerd::Containerd;
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
@@ -285,28 +286,44 @@ async fn unregister(
     remove_stranded(containerd).await?;
     let is_registered = client.has_snapshotter(NYDUS).await?;
     for client in client.namespaces().await? {
-        remove_snapshots(&client, is_registered).await?;
+        if let Some(name) = remove_snapshots(&client, NYDUS, is_registered).await? {
+            return Ok(Some(format!("whatever still refers to the snapshot {name} of namespace {}", client.namespace)));
+        }
     }
     step_back(containerd, snapshotter, journal, Stage::Absent).await
 }
 
-/// Leaves no trace of the snapshots in containerd, which would break a later installation.
-async fn remove_snapshots(client: &Client, is_registered: bool) -> Result<()> {
-    let label = format!("{SNAPSHOT_REF}{NYDUS}");
-    for (digest, _) in client.blobs().await?.iter().filter(|(_, labels)| labels.contains_key(&label)) {
-        client.label(digest, &label, "").await?;
+/// Leaves no trace of the snapshots in containerd, which would break a later installation. Returns one that has to stay for now.
+///
+/// containerd's collector leaves the names of the snapshots that it removes in their parent, and `Remove` refuses that parent for good.
+/// So the references go, and the collector does the work.
+async fn remove_snapshots(client: &Client, snapshotter: &str, is_registered: bool) -> Result<Option<String>> {
+    let label = format!("{SNAPSHOT_REF}{snapshotter}");
+    for (digest, labels) in client.blobs().await? {
+        // A suffix after a slash lets one blob keep several snapshots.
+        for key in labels.keys().filter(|key| key.split('/').take(2).eq(label.split('/'))) {
+            client.label(&digest, key, "").await?;
+        }
     }
-    client.unlease(NYDUS, |_| false).await?;
-    // The collector goes first: containerd refuses to remove a snapshot whose children it has collected.
+    client.unlease(snapshotter, |_| false).await?;
+    if is_registered {
+        client.unroot(snapshotter).await?;
+    }
     loop {
         client.lease().await?.release().await?;
-        let left = if is_registered { client.snapshots(NYDUS).await? } else { Default::default() };
+        let left = if is_registered { client.snapshots(snapshotter).await? } else { Default::default() };
         if left.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
-        // A client has marked these as roots.
+        // An object of another kind refers to these.
         for leaf in left.keys().filter(|name| !left.values().any(|parent| parent == *name)) {
-            client.remove_snapshot(NYDUS, leaf).await.with_context(|| format!("removing the snapshot {leaf}"))?;
+            match client.remove_snapshot(snapshotter, leaf).await {
+                Err(error) if client::code(&error) == Some(Code::FailedPrecondition) => return Ok(Some(leaf.clone())),
+                other => other.with_context(|| format!("removing the snapshot {leaf}"))?,
+            }
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
