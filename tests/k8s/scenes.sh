@@ -210,6 +210,28 @@ scene_uninstall() {
   once n2 "$registry/plain:1"
 }
 
+# A retirement that waits for a pod goes on after a reboot and after a crash, which end that pod's containers.
+scene_retire_reboot() {
+  local node pod
+  readers; app plain:1 1
+  pod=$(kubectl get pods -l app=reader --field-selector spec.nodeName=n1 -o name)
+  # A snapshot that ctr has marked as a root, and whose child containerd will collect.
+  on n2 'snapshots="ctr snapshots --snapshotter nydus"; $snapshots prepare new; $snapshots commit kept new
+    $snapshots prepare child kept; $snapshots label child containerd.io/gc.root='
+  helm uninstall shoal -n shoal --timeout 10m
+  for node in n2 n3; do
+    await on $node 'run=$(systemctl show --value -p InvocationID shoal-retire)
+      journalctl _SYSTEMD_INVOCATION_ID=$run | grep "containers on the snapshotter"'
+  done
+  lab reboot n2; lab crash n3
+  for node in n2 n3; do
+    await on $node 'test ! -e /usr/local/bin/shoal-node'
+    once $node "$registry/plain:1"
+  done
+  intact "$pod"
+  cleaned
+}
+
 # The uninstall fails and names the node, and succeeds once that is back.
 scene_node_down() {
   chart --set hookTimeout=60
