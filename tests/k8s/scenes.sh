@@ -232,6 +232,27 @@ scene_retire_reboot() {
   cleaned
 }
 
+running_hook() {
+  kubectl -n shoal get pods -l app.kubernetes.io/component=uninstall --field-selector status.phase=Running \
+    -o jsonpath='{.items[0].spec.nodeName} {.items[0].status.containerStatuses[0].containerID}'
+}
+
+# The uninstall outlasts the container of its hook.
+scene_lost_hook() {
+  local helm hook
+  installed
+  # shoal-node waits for this lock, and the hook for shoal-node.
+  on n3 'systemd-run --quiet --unit hold flock /run sleep infinity'
+  trap 'on n3 "! systemctl is-active --quiet hold || systemctl stop hold"' EXIT
+  helm uninstall shoal -n shoal --timeout 10m & helm=$!
+  await says 'waiting for another shoal-node' on n3 'cat /run/shoal-chart.log'
+  await running_hook; hook=$(running_hook)
+  await on "${hook% *}" "ctr -n k8s.io tasks kill --signal KILL ${hook##*/}"
+  on n3 'systemctl stop hold'
+  wait $helm
+  cleaned
+}
+
 # The uninstall fails and names the node, and succeeds once that is back.
 scene_node_down() {
   chart --set hookTimeout=60

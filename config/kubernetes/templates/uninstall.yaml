@@ -7,7 +7,8 @@ metadata:
     helm.sh/hook: pre-delete
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # The job restarts containerd under its own pod. Only its own verdict is final.
+  # The job restarts containerd under its own pod, and containerd 2.1 gives a container that ends meanwhile the status 255.
+  # Only the job's own verdict is final.
   backoffLimit: 4
   podFailurePolicy:
     rules:
