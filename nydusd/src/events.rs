@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use crate::api::failures::Failure;
 use crate::api::types::Events;
@@ -21,7 +22,7 @@ struct Ring {
     bytes: usize,
     total: usize,
     /// The number and the last of the failed reads, by mountpoint and cause.
-    failures: BTreeMap<(String, &'static str), (u64, String)>,
+    failures: BTreeMap<(String, &'static str), (u64, String, Instant)>,
 }
 
 impl EventLog {
@@ -43,8 +44,9 @@ impl EventLog {
     pub(crate) fn push_failure(&self, mountpoint: &str, cause: &'static str, error: String) {
         self.push(&error);
         let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = ring.failures.entry((mountpoint.to_owned(), cause)).or_default();
-        *known = (known.0 + 1, error);
+        let key = (mountpoint.to_owned(), cause);
+        let count = ring.failures.get(&key).map_or(0, |known| known.0);
+        ring.failures.insert(key, (count + 1, error, Instant::now()));
     }
 
     pub(crate) fn forget(&self, mountpoint: &str) {
@@ -53,11 +55,12 @@ impl EventLog {
 
     pub(crate) fn failures(&self) -> Vec<Failure> {
         let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner).failures.clone();
-        let failure = |((mountpoint, cause), (count, error)): ((_, &str), _)| Failure {
+        let failure = |((mountpoint, cause), (count, error, last)): ((_, &str), (_, _, Instant))| Failure {
             mountpoint,
             cause: cause.to_owned(),
             count,
             error,
+            age: last.elapsed().as_secs(),
         };
         failures.into_iter().map(failure).collect()
     }

@@ -96,6 +96,21 @@ scene_crash() { returns crash; }
 installer_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=node --field-selector "spec.nodeName=$1" -o name; }
 installer_log() { kubectl -n shoal logs "$(installer_on "$1")"; }
 
+# Neither a value that is refused nor one with which the snapshotter fails takes a node out.
+scene_wrong_values() {
+  local before value
+  readers; before=$(containers_of reader)
+  app plain:1 1
+  for value in daemon.recover_policy=bogus:'values are wrong.*recover_policy' metrics.address=192.0.2.1:9110:'earlier programs and configuration again'; do
+    helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set "maxUnavailable=100%,snapshotter.config.${value%:*}" >/dev/null
+    await says "${value##*:}" installer_log n1
+    once n1 "$registry/plain:1"
+    helm rollback shoal -n shoal
+    rolled_out
+  done
+  same "$before" "$(containers_of reader)"
+}
+
 # A file that containerd cannot read fails the installer of its node, and nothing else.
 scene_broken() {
   local before
@@ -149,6 +164,7 @@ scene_rotation() {
   set_password changed
   not intact rotated
   await says rotated page 'Failed reads' 1
+  says 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
   PASSWORD=changed page 'Private images' 1
   await intact rotated

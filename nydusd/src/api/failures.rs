@@ -15,6 +15,9 @@ pub struct Failure {
     pub count: u64,
     /// The last error.
     pub error: String,
+    /// Seconds since the last one.
+    #[serde(default)]
+    pub age: u64,
 }
 
 impl Client {

@@ -14,7 +14,7 @@ use crate::auth::providers::Providers;
 use crate::kubernetes::secrets::Secrets;
 use crate::labels::PullSecret;
 
-/// The latest secret of each repository, kubelet's credential providers, and the watched Secrets. Cheap to clone.
+/// The latest secret of each repository and user, kubelet's credential providers, and the watched Secrets. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Keychain(Arc<Mutex<HashMap<(String, String), PullSecret>>>, Option<Arc<Providers>>, Arc<Secrets>);
 
@@ -28,8 +28,8 @@ impl Keychain {
         &self.2
     }
 
-    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, kubelet's, those of earlier `pulls`, and the
-    /// other Secrets. kubelet's is never older than those of the pulls.
+    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, kubelet's, those of earlier `pulls`, the
+    /// latest that kubelet has shown the registry for the same users, and the other Secrets. kubelet's is never older than those of the pulls.
     pub(crate) fn candidates(
         &self,
         image: &Reference,
@@ -37,7 +37,14 @@ impl Keychain {
         rejected: &[ResolvedCredential],
     ) -> Vec<PullSecret> {
         let [successors, others] = self.2.find(image, rejected);
-        successors.into_iter().chain(self.find(image)).chain(pulls).chain(others).collect()
+        let own: Vec<PullSecret> = self.find(image).into_iter().chain(pulls).collect();
+        let rotated: Vec<_> = own.iter().filter_map(|old| self.lock().get(&user_key(image, old)?).cloned()).collect();
+        successors
+            .into_iter()
+            .chain(own.iter().cloned())
+            .chain(rotated.into_iter().filter(|new| !own.contains(new)))
+            .chain(others)
+            .collect()
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.
@@ -53,7 +60,8 @@ impl Keychain {
 
     /// Stores a secret, and replaces the previous one of the repository.
     pub fn keep(&self, image: &Reference, secret: PullSecret) {
-        self.lock().insert(key(image), secret);
+        let keys = [Some(key(image)), user_key(image, &secret)];
+        self.lock().extend(keys.into_iter().flatten().map(|key| (key, secret.clone())));
     }
 
     /// Returns the latest secret for the repository of `image`.
@@ -70,6 +78,11 @@ fn key(image: &Reference) -> (String, String) {
     (image.registry().to_owned(), image.repository().to_owned())
 }
 
+/// No repository's name has a space. A token has no user.
+fn user_key(image: &Reference, secret: &PullSecret) -> Option<(String, String)> {
+    (!secret.user.is_empty()).then(|| (image.registry().to_owned(), format!("user {}", secret.user)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,5 +97,18 @@ mod tests {
         assert_eq!(keychain.find(&reference("docker.io/library/nginx:latest")), Some(secret("two")));
         assert_eq!(keychain.find(&reference("r.example/library/nginx")), None);
         assert!(!format!("{keychain:?}").contains("two"));
+    }
+
+    #[test]
+    fn new_password_serves_other_images_of_its_user() {
+        let reference = |text: &str| text.parse::<Reference>().expect("a reference");
+        let secret = |user: &str, text: &str| PullSecret { user: user.into(), secret: text.into() };
+        let keychain = Keychain::default();
+        keychain.keep(&reference("r.example/a"), secret("ann", "old"));
+        keychain.keep(&reference("r.example/b"), secret("ann", "new"));
+        keychain.keep(&reference("r.example/c"), secret("bob", "his"));
+        keychain.keep(&reference("q.example/a"), secret("ann", "elsewhere"));
+        let found = keychain.candidates(&reference("r.example/a"), Vec::new(), &[]);
+        assert_eq!(found, [secret("ann", "old"), secret("ann", "new")]);
     }
 }

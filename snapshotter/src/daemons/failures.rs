@@ -46,7 +46,7 @@ impl Inner {
     /// Two snapshots have one name after a tag has moved.
     fn by_image(&self, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
         let mut all = BTreeMap::new();
-        for (daemon, Failure { mountpoint, cause, count, error }) in failures {
+        for (daemon, Failure { mountpoint, cause, count, error, .. }) in failures {
             let Some((instance, _)) = self.image_at(&daemon, &mountpoint)? else { continue };
             let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
             let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error };

@@ -171,13 +171,23 @@ async fn manifests(node: &Node) -> Result<()> {
 /// What the snapshotter says of its daemons, and the mirror of its cluster.
 async fn answers(node: &Node) -> Result<()> {
     let dead = json!([{"id": "dead", "api_socket": node.dir.join("absent.sock"), "reference": 1}]);
+    let failing = |name: &str, cause: &str| -> Result<_> {
+        let failure = |error, age| json!({"mountpoint": "/1", "cause": cause, "count": 3, "error": error, "age": age});
+        let failures = json!([failure("long ago", 9000), failure("just now", 2)]);
+        answer(UnixListener::bind(node.dir.join(name))?, StatusCode::OK, failures.to_string());
+        Ok(json!([{"id": name, "api_socket": node.dir.join(name), "reference": 1}]))
+    };
     for (name, list, problem, fix) in [
+        ("denied.sock", failing("a", "denied")?, "3 I/O errors, the last 2 s ago: just now", "imagePullPolicy"),
+        ("missing.sock", failing("b", "missing")?, "3 I/O errors", "logs/b/nydusd.log"),
         ("dead.sock", dead, "daemon dead does not answer", "logs/dead/nydusd.log"),
         ("odd.sock", json!([{}]), "missing field", "restart the snapshotter"),
     ] {
         answer(UnixListener::bind(node.dir.join(name))?, StatusCode::OK, list.to_string());
         let system = format!("[system]\nenable = true\naddress = {:?}", node.dir.join(name));
-        ensure_found(&broken(node, &[("snapshotter.toml", "", &system)])?, "nydusd", problem, fix)?;
+        let report = broken(node, &[("snapshotter.toml", "", &system)])?;
+        ensure_found(&report, "nydusd", problem, fix)?;
+        ensure!(!report.contains("long ago"), "{report}");
     }
     for (standing, problems, problem, fix) in [
         ("ready", &["a peer has another key; copy the key"][..], "another key", "fix: copy the key"),

@@ -9,6 +9,7 @@ use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
 use nydus_registry::text;
 use nydus_snapshotter::config::{Config, find_program};
+use nydusd::api::failures::Failure;
 use nydusd::config::Template;
 use serde::Deserialize;
 
@@ -19,6 +20,11 @@ use crate::{http, journal, service};
 
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
+
+const RENEW_CREDENTIAL: &str = "pull the image again with a valid password: on Kubernetes with a pod that has \
+    `imagePullPolicy: Always`, or set snapshotter.watchSecrets";
+/// Seconds for which a failed read is a problem.
+const RECENT_FAILURE: u64 = 300;
 
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
     let answer = Client::at(&config.address).impatient().ping_snapshotter().await.context("it does not answer");
@@ -59,6 +65,18 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
             let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
             let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
             found.check(answer.with_context(|| format!("the daemon {} does not answer", daemon.id)), fix);
+            // An earlier release has no such route.
+            let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures").await.ok();
+            let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();
+            for Failure { cause, count, error, age, .. } in
+                failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
+            {
+                let fix = match cause.as_str() {
+                    "denied" => RENEW_CREDENTIAL.into(),
+                    _ => format!("make the registry serve the image again, and read {}", log.display()),
+                };
+                found.problem(format!("containers got {count} I/O errors, the last {age} s ago: {error}"), fix);
+            }
         }
         found.note(format!("{} images mounted", daemons.iter().map(|daemon| daemon.reference).sum::<usize>()));
     }

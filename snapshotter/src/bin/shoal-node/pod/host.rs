@@ -57,6 +57,14 @@ pub(super) fn unit_state(unit: &str) -> Result<String> {
     Ok(state)
 }
 
+/// Prints the end of a unit's log, which nobody sees with kubectl.
+pub(super) fn print_log(unit: &str) {
+    match command("journalctl").args(["--quiet", "--no-pager", "--output=cat", "--lines=12", "--unit", unit]).output() {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).lines().for_each(|line| say!("{unit}: {line}")),
+        Err(error) => say!("cannot read the log of {unit}: {error}"),
+    }
+}
+
 /// Waits for a step that an earlier pod has started.
 pub(super) fn await_earlier_step() -> Result<()> {
     let is_running = || anyhow::Ok(unit_state(UNIT)?.ends_with("ating"));

@@ -6,11 +6,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use nydus_registry::text;
+use nydus_snapshotter::cli::Cli;
+use nydus_snapshotter::config::Settings;
+use nydusd::config::Template;
 use serde_json::Value;
 
 use super::files;
 use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
+use crate::install::SNAPSHOTTER_UNIT;
 
 /// The tarball's tree in the pod's image.
 const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
@@ -22,6 +27,9 @@ pub(super) const HEADER: &str = "# Written by Shoal's Helm chart. Change its val
 const INSTALLED: &str = "/etc/nydus/chart.json";
 const CACHES: Directories = Directories("nydusd-directories");
 
+/// The text of each file.
+type Configuration = BTreeMap<String, String>;
+
 pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
     ensure!(
         is_ours() || !Path::new(CONFIGURATION).join("config.toml").exists(),
@@ -29,29 +37,69 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
          leave the node out with nodeSelector"
     );
     host::await_earlier_step()?;
-    let tree = host::state("package");
-    if !files::is_copy(Path::new(IMAGE_TREE), &tree)? {
+    let (tree, configuration) = (host::state("package"), render(&snapshotter.files, node)?);
+    check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
+    let is_current = files::is_copy(Path::new(IMAGE_TREE), &tree)?
+        && files::holds(Path::new(INSTALLED), &serde_json::to_vec(&configuration)?);
+    let before = host::state("before");
+    if !is_current && let Ok(installed) = fs::read(INSTALLED) {
+        files::remove(&before)?;
+        files::copy(&tree, &before.join("package"))?;
+        files::write(&before.join("chart.json"), &installed, 0o600)?;
         files::remove(Path::new(INSTALLED))?;
-        files::copy(Path::new(IMAGE_TREE), &tree)?;
     }
-    host::step(&tree.join("bin/shoal-node"), &["retire".into(), "--cancel".into()])?;
     if let Some(directory) = &snapshotter.cache_directory {
         CACHES.add(directory)?;
     }
+    deploy(Path::new(IMAGE_TREE), &configuration).or_else(|error| restore(&before, error))?;
+    files::remove(&before)?;
+    let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
+    host::step(Path::new(PROGRAM), &[vec!["install".into(), kubelet.into()], containerd.flags()].concat())
+}
 
-    let configuration = render(&snapshotter.files, node)?;
-    let wanted = serde_json::to_vec(&configuration)?;
+/// Loads the configuration as the snapshotter would, from a copy in `draft`.
+fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
+    configuration.iter().try_for_each(|(name, text)| files::write(&draft.join(name), text.as_bytes(), 0o600))?;
+    let load = || {
+        let cli = Cli { config: Some(draft.join("config.toml")), ..Cli::default() };
+        Settings::load(&cli).context("snapshotter.config")?;
+        Template::load(&draft.join("config.json"))
+            .and_then(|template| template.resolve())
+            .context("snapshotter.nydusdConfig")
+    };
+    let loaded = load().map(drop);
+    files::remove(draft).and(loaded)
+}
+
+/// Makes the node run the programs of `source` with this configuration, unless it does.
+fn deploy(source: &Path, configuration: &Configuration) -> Result<()> {
+    let tree = host::state("package");
+    if !files::is_copy(source, &tree)? {
+        files::remove(Path::new(INSTALLED))?;
+        files::copy(source, &tree)?;
+    }
+    host::step(&tree.join("bin/shoal-node"), &["retire".into(), "--cancel".into()])?;
+    let wanted = serde_json::to_vec(configuration)?;
     if !files::holds(Path::new(INSTALLED), &wanted) || !Path::new(PROGRAM).exists() {
         files::remove(Path::new(INSTALLED))?;
-        for (name, content) in &configuration {
+        for (name, content) in configuration {
             files::write(&Path::new(CONFIGURATION).join(name), content.as_bytes(), 0o600)?;
         }
         host::step(&tree.join("install.sh"), &["install".into(), "--no-mirror".into()])?;
         nix::unistd::sync();
         files::write(Path::new(INSTALLED), &wanted, 0o600)?;
     }
-    let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
-    host::step(Path::new(PROGRAM), &[vec!["install".into(), kubelet.into()], containerd.flags()].concat())
+    Ok(())
+}
+
+/// Returns to the installation in `before`, if there is one, and then fails with `error`. Without its snapshotter the node would start
+/// no pod, not even the installer of a rollback.
+fn restore(before: &Path, error: anyhow::Error) -> Result<()> {
+    host::print_log(SNAPSHOTTER_UNIT);
+    let Ok(configuration) = fs::read(before.join("chart.json")) else { return Err(error) };
+    say!("{}; returning to the earlier programs and configuration", text::report(&*error));
+    deploy(&before.join("package"), &serde_json::from_slice(&configuration)?)?;
+    Err(error.context("the node runs its earlier programs and configuration again"))
 }
 
 /// Retires the chart's installation, if there is one. `last` is deleted with it, or at once without one.
@@ -76,7 +124,7 @@ fn is_ours() -> bool {
 }
 
 /// Returns the text of each configuration file of a node.
-fn render(files: &BTreeMap<String, Value>, node: &str) -> Result<BTreeMap<String, String>> {
+fn render(files: &BTreeMap<String, Value>, node: &str) -> Result<Configuration> {
     let text = |name: &str, mut content: Value| match content {
         Value::String(text) => anyhow::Ok(text),
         _ if name.ends_with(".toml") => {
@@ -105,5 +153,22 @@ mod tests {
         let rendered = render(&serde_json::from_value(files).unwrap(), "n1").unwrap();
         let expected = format!("{HEADER}version = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
         assert_eq!([&rendered["config.toml"], &rendered["ca.crt"]], [&expected, "PEM\n"]);
+    }
+
+    #[test]
+    fn wrong_value_is_named_before_any_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let checked = |policy, threads| {
+            let device = json!({"backend": {"type": "registry", "config": {"ca_cert_files": ["/not/yet.crt"]}}});
+            let files = json!({
+                "config.toml": {"version": 1, "daemon": {"recover_policy": policy, "nydusd_config": "/not/yet.json"}},
+                "config.json": {"device": device, "fs_prefetch": {"enable": true, "threads_count": threads}},
+            });
+            let configuration = render(&serde_json::from_value(files).unwrap(), "n1").unwrap();
+            check(&configuration, &dir.path().join("draft")).map_err(|error| text::report(&*error))
+        };
+        assert_eq!(checked("restart", json!(2)), Ok(()));
+        assert!(checked("bogus", json!(2)).unwrap_err().contains("recover_policy"));
+        assert!(checked("restart", json!("many")).unwrap_err().contains("threads_count"));
     }
 }
