@@ -96,6 +96,16 @@ scene_crash() { returns crash; }
 installer_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=node --field-selector "spec.nodeName=$1" -o name; }
 installer_log() { kubectl -n shoal logs "$(installer_on "$1")"; }
 
+scene_drift() {
+  installed
+  on n2 'sed -i /imageServiceEndpoint/d /etc/kubernetes/kubelet.yaml'
+  await says 'delete this pod.*imageServiceEndpoint' installer_log n2
+  kubectl -n shoal wait --for=condition=Ready=false --timeout=300s "$(installer_on n2)"
+  kubectl -n shoal delete "$(installer_on n2)"
+  rolled_out
+  on n2 'grep -q imageServiceEndpoint /etc/kubernetes/kubelet.yaml'
+}
+
 # Neither a value that is refused nor one with which the snapshotter fails takes a node out.
 scene_wrong_values() {
   local before value

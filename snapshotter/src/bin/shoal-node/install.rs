@@ -15,6 +15,8 @@ use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::{Node, adopt, images, retire, service};
 
 pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
+/// What `--dry-run` prints on a node that is configured.
+pub(crate) const NO_CHANGE: &str = "no file would change";
 /// How long services that are starting, as after a boot, may take to answer.
 const STARTUP: Duration = Duration::from_secs(60);
 
@@ -64,7 +66,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let manual = manual.or(options.no_containerd.then(|| "make these changes, and restart containerd".to_owned()));
     if options.dry_run {
         let diffs: String = changes.iter().chain(&keychain).chain(&endpoint).map(Change::diff).collect();
-        say!("{}", if diffs.is_empty() { "no file would change" } else { diffs.trim_end() });
+        say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         if let Some(step) = manual.filter(|_| !changes.is_empty()) {
             say!("{step}");
         }

@@ -13,6 +13,7 @@ use super::{api, files, host, mirror, package, pulls};
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const DRIFT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the taint waits for the mirror, without which pods run too.
 const MIRROR_WAIT: Duration = Duration::from_secs(60);
 
@@ -30,8 +31,13 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     say!("the node is set up");
 
     let (started, mut taint, mut reported) = (Instant::now(), settings.taint.as_deref(), None);
+    let (mut compared, mut drift) = (started, None);
     loop {
-        let mut outcome = check(&settings).await;
+        if compared.elapsed() > DRIFT_INTERVAL {
+            (compared, drift) = (Instant::now(), find_drift(&settings).await);
+        }
+        let mut outcome =
+            check(&settings).await.and(drift.clone().map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift))));
         if let (Ok(()), Some(key)) = (&outcome, taint)
             && (started.elapsed() > MIRROR_WAIT || mirror::members().await.is_ok())
         {
@@ -85,6 +91,20 @@ async fn check(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
+/// Only reports it: to restart containerd after each run of a configuration manager would harm more.
+async fn find_drift(settings: &Settings) -> Option<String> {
+    let (snapshotter, containerd) = (settings.snapshotter.clone()?, settings.containerd.clone());
+    if !containerd.configure {
+        return None;
+    }
+    match host::enter(move || package::drift(&snapshotter, &containerd)).await {
+        Ok(changes) => changes.map(|changes| {
+            format!("the node's files have lost Shoal's settings; delete this pod to make these changes: {changes}")
+        }),
+        Err(error) => Some(text::report(&*error)),
+    }
+}
+
 fn set_ready(ready: bool) -> Result<()> {
     if ready { files::write(Path::new(READY), b"", 0o600) } else { files::remove(Path::new(READY)) }
 }
@@ -101,6 +121,9 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
         let status = host::command(package::PROGRAM).arg("doctor").args(address).args(image).status();
         status.with_context(|| format!("running {} on the node; see the installer's log", package::PROGRAM))
     });
-    ensure!(status.await?.success(), "the node has a problem");
+    ensure!(
+        status.await?.success(),
+        "the node has a problem; where the fix is `shoal-node install`, delete this pod instead"
+    );
     Ok(())
 }

@@ -15,7 +15,8 @@ use serde_json::Value;
 use super::files;
 use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
-use crate::install::SNAPSHOTTER_UNIT;
+use crate::install::{NO_CHANGE, SNAPSHOTTER_UNIT};
+use crate::service;
 
 /// The tarball's tree in the pod's image.
 const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
@@ -53,8 +54,19 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     }
     deploy(Path::new(IMAGE_TREE), &configuration).or_else(|error| restore(&before, error))?;
     files::remove(&before)?;
+    host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
+}
+
+fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
     let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
-    host::step(Path::new(PROGRAM), &[vec!["install".into(), kubelet.into()], containerd.flags()].concat())
+    [vec!["install".into(), kubelet.into()], containerd.flags()].concat()
+}
+
+/// Returns what the files of containerd and kubelet lack, since something else has rewritten them.
+pub(super) fn drift(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<Option<String>> {
+    let plan =
+        service::output(host::command(PROGRAM).args(install_arguments(snapshotter, containerd)).arg("--dry-run"))?;
+    Ok((!plan.contains(NO_CHANGE)).then_some(plan))
 }
 
 /// Loads the configuration as the snapshotter would, from a copy in `draft`.
