@@ -107,3 +107,21 @@ fn lent_s3_account_signs_requests() {
     assert_whole(&get(&node, "/files/bucket/year=2026/a%20b+%C3%BC(1).bin", &[]), &content);
     assert!(!node.log().contains(SECRET));
 }
+
+#[test]
+fn bytes_are_reported_by_source() {
+    let (origins, content) = (Origins::start(), Content::noise(1, 2 * MIB));
+    origins.hub.push("org/model", &[("weights", content.clone())]);
+    let node = origins.node();
+    for _ in 0..2 {
+        assert_whole(&get(&node, "/hf/hub/org/model/resolve/main/weights", &[]), &content);
+    }
+    let bytes =
+        |kind: &str, name: &str| node.metric(&format!("nydus_p2p_sources_{kind}_bytes_total{{name=\"{name}\"}}"));
+    assert_eq!([bytes("fetched", "hub"), bytes("served", "hub"), bytes("fetched", "data")], [2 * MIB, 4 * MIB, 0]);
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"]).arg(node.dir.path().join("data/control.sock"));
+    let cache: nydus_backend::control::Cache =
+        serde_json::from_slice(&curl.arg("http://x/cache").output().unwrap().stdout).unwrap();
+    assert_eq!(cache.sources, [("hub".to_owned(), cache.blobs.into_keys().collect())].into());
+}

@@ -81,3 +81,16 @@ fn ten_gigabytes_pass_in_flat_memory() {
     assert!(peaks[1] < peaks[0] + 32 * MIB && peaks[1] < 256 * MIB, "bytes of memory after 1 GB and 10 GB: {peaks:?}");
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
+
+#[test]
+fn file_beyond_the_quota_is_still_verified() {
+    let (origins, content) = (Origins::start(), Content::noise(1, 12 * MIB));
+    origins.hub.push("org/large", &[("weights", content.clone())]);
+    let (mut node, path) = (prepare(&origins.sources(), None), "/hf/hub/org/large/resolve/main/weights");
+    node.edit("data_dir", "quota = \"4MiB\"\ndata_dir");
+    node.run();
+    origins.hub.cdn.state().fault = Some(Fault::Wrong(20));
+    let wrong = get(&node, path, &[]);
+    assert!(!wrong.is_complete, "{wrong:?}");
+    assert_whole(&get(&node, path, &[&format!("Range: bytes={}-", wrong.body.len())]), &content);
+}
