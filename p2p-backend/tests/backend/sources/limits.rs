@@ -69,15 +69,17 @@ fn ten_gigabytes_pass_in_flat_memory() {
     curl.args(["-qsSf", "--noproxy", "*", &url(&node, "/hf/hub/org/large/resolve/main/weights")]);
     let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
     let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
-    let peaks = [0..content.size / 10, content.size / 10..content.size].map(|range| {
-        for part in content.parts(range) {
+    let peaks: [u64; 10] = std::array::from_fn(|tenth| {
+        let start = tenth as u64 * content.size / 10;
+        for part in content.parts(start..start + content.size / 10) {
             received.resize(part.len(), 0);
             body.read_exact(&mut received).unwrap();
             assert!(received == part);
         }
         peak_memory(&node)
     });
+    println!("bytes of memory after each GB: {peaks:?}");
     assert!(curl.wait().unwrap().success());
-    assert!(peaks[1] < peaks[0] + 32 * MIB && peaks[1] < 256 * MIB, "bytes of memory after 1 GB and 10 GB: {peaks:?}");
+    assert!(peaks[9] < peaks[0] + 32 * MIB && peaks[9] < 256 * MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
