@@ -5,22 +5,22 @@ use std::process::{Command, Stdio};
 
 use super::*;
 
-/// Returns the most memory that a node has had, in bytes.
-fn peak_memory(node: &Node) -> u64 {
+/// Returns `VmRSS` of a node, or its peak `VmHWM`, in bytes.
+fn memory(node: &Node, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid(node))).unwrap();
-    status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap() << 10
+    status.split_once(field).unwrap().1.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
 }
 
 #[test]
 fn huge_page_is_refused_at_the_limit() {
     let origins = Origins::start();
     let node = origins.node();
-    let before = peak_memory(&node);
+    let before = memory(&node, "VmHWM");
     for project in ["huge", "huge-unsized"] {
         let answer = get(&node, &format!("/pypi/pypi/simple/{project}/"), &[]);
         assert!(answer.status == 502 && answer.text().contains("32 MiB"), "{answer:?}");
     }
-    let grown = peak_memory(&node) - before;
+    let grown = memory(&node, "VmHWM") - before;
     assert!(grown < 80 * MIB, "{grown} bytes of memory");
 }
 
@@ -69,17 +69,20 @@ fn ten_gigabytes_pass_in_flat_memory() {
     curl.args(["-qsSf", "--noproxy", "*", &url(&node, "/hf/hub/org/large/resolve/main/weights")]);
     let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
     let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
-    let peaks: [u64; 10] = std::array::from_fn(|tenth| {
-        let start = tenth as u64 * content.size / 10;
-        for part in content.parts(start..start + content.size / 10) {
+    let mut resident: [u64; 100] = std::array::from_fn(|percent| {
+        let start = percent as u64 * content.size / 100;
+        for part in content.parts(start..start + content.size / 100) {
             received.resize(part.len(), 0);
             body.read_exact(&mut received).unwrap();
             assert!(received == part);
         }
-        peak_memory(&node)
+        memory(&node, "VmRSS")
     });
-    println!("bytes of memory after each GB: {peaks:?}");
     assert!(curl.wait().unwrap().success());
-    assert!(peaks[9] < peaks[0] + 32 * MIB && peaks[9] < 256 * MIB);
+    // Medians, because memory comes and goes in bursts.
+    let [first, last] = [0, 90].map(|start| *resident[start..start + 10].select_nth_unstable(5).1);
+    let peak = memory(&node, "VmHWM");
+    println!("bytes of memory: {first} in the first GB, {last} in the last, {peak} at most");
+    assert!(last < first + 16 * MIB && peak < 256 * MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
