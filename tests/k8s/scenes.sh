@@ -98,6 +98,7 @@ installer_log() { kubectl -n shoal logs "$(installer_on "$1")"; }
 
 scene_drift() {
   installed
+  says 'one release of Shoal: upgrade shoal' helm install second config/kubernetes -n default --set "image=$registry/shoal:1"
   on n2 'sed -i /imageServiceEndpoint/d /etc/kubernetes/kubelet.yaml'
   await says 'delete this pod.*imageServiceEndpoint' installer_log n2
   kubectl -n shoal wait --for=condition=Ready=false --timeout=300s "$(installer_on n2)"
@@ -224,13 +225,17 @@ scene_uninstall() {
   local before
   readers; app plain:1 1; deploy plain "$registry/plain:1" "$idle"
   before=$(containers_of reader,plain)
+  # As one that CRI has failed to load.
+  on n3 "ctr -n k8s.io containers create --snapshotter nydus --label io.cri-containerd.kind=container $registry/plain:1 orphan sh"
   page Uninstall 1
+  await says 'such as those of the pod [a-z]+/' on n3 'journalctl -u shoal-retire'
   intact deployment/reader
   once n1 "$registry/plain:1"
   same "$before" "$(containers_of reader,plain)"
   kubectl delete deployment reader
   page Uninstall 2
   await is_clean
+  on n3 'ctr -n k8s.io containers delete orphan'
   kubectl rollout status --timeout=300s deployment/plain
   cleaned
   once n2 "$registry/plain:1"

@@ -66,6 +66,16 @@ fn default_values_grant_no_cluster_rights() -> Result<()> {
 }
 
 #[test]
+fn any_release_name_gives_valid_services() -> Result<()> {
+    if has_helm() {
+        let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");
+        let rendered = run(Command::new("helm").args(["template", "1st.lazy", "--set=image=shoal"]).arg(chart))?;
+        ensure!(rendered.contains("name: shoal-1st-lazy-mirror\n"), "{rendered}");
+    }
+    Ok(())
+}
+
+#[test]
 fn bad_values_are_refused_by_name() {
     if !has_helm() {
         return;

@@ -1,5 +1,7 @@
 {{- define "shoal.name" -}}
-{{ ternary .Release.Name (printf "%s-shoal" .Release.Name) (contains "shoal" .Release.Name) | trunc 50 | trimSuffix "-" }}
+{{- /* The name of a Service begins with a letter, and has no dot. */ -}}
+{{- $name := regexReplaceAll "^([0-9])" (replace "." "-" .Release.Name) "shoal-${1}" -}}
+{{ ternary $name (printf "%s-shoal" $name) (contains "shoal" $name) | trunc 50 | trimSuffix "-" }}
 {{- end }}
 
 {{/* The next three take a list: the root, and the component. */}}

@@ -1,5 +1,14 @@
 {{- $name := printf "%s-node" (include "shoal.name" .) }}
 {{- $config := include "shoal.nodeConfig" . | fromYaml | toPrettyJson }}
+{{- if .Release.IsInstall }}
+{{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- $release := get $labels "app.kubernetes.io/instance" }}
+  {{- if and (eq (get $labels "app.kubernetes.io/name") "shoal") (or (ne $release $.Release.Name) (ne .metadata.namespace $.Release.Namespace)) }}
+    {{- fail (printf "a cluster can have one release of Shoal: upgrade %s in namespace %s, or uninstall it first" $release .metadata.namespace) }}
+  {{- end }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "shoal.metadata" (list . "node") | nindent 2 }}

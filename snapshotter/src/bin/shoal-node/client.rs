@@ -66,6 +66,7 @@ messages! {
     Containers { #[prost(message, repeated, tag = "1")] all: Vec<Container> }
     Container {
         #[prost(string, tag = "1")] id: String,
+        #[prost(map = "string, string", tag = "2")] labels: Labels,
         #[prost(string, tag = "6")] snapshotter: String,
         #[prost(string, tag = "7")] snapshot: String,
     }
@@ -282,14 +283,14 @@ impl Client {
         Ok(first.context("CRI reports no image file system")?.name.into())
     }
 
-    /// Returns the containers and sandboxes that have ended. CRI never starts one again.
-    pub(crate) async fn ended_in_cri(&self) -> Result<HashSet<String>> {
+    /// Returns the containers and sandboxes that CRI knows, and that have not ended.
+    pub(crate) async fn living_in_cri(&self) -> Result<HashSet<String>> {
         const CONTAINER_EXITED: i32 = 2;
         const SANDBOX_NOT_READY: i32 = 1;
         let containers: CriContainers = self.call("/runtime.v1.RuntimeService/ListContainers", ()).await?;
         let sandboxes: Sandboxes = self.call("/runtime.v1.RuntimeService/ListPodSandbox", ()).await?;
-        let containers = containers.all.into_iter().filter(|one| one.state == CONTAINER_EXITED).map(|one| one.id);
-        let sandboxes = sandboxes.all.into_iter().filter(|one| one.state == SANDBOX_NOT_READY).map(|one| one.id);
+        let containers = containers.all.into_iter().filter(|one| one.state != CONTAINER_EXITED).map(|one| one.id);
+        let sandboxes = sandboxes.all.into_iter().filter(|one| one.state != SANDBOX_NOT_READY).map(|one| one.id);
         Ok(containers.chain(sandboxes).collect())
     }
 

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use nydus_registry::text;
 
-use crate::Node;
 use crate::kubelet::Kubelet;
+use crate::{Node, retire};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -61,6 +61,12 @@ impl Findings {
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
     let (found, mut count) = (&mut Findings::default(), 0);
+    if retire::is_under_way() {
+        let fix = "to keep Shoal, run `shoal-node install`; `journalctl -u shoal-retire` says what it waits for";
+        found.problem("Shoal is being removed from this node", fix);
+        found.print("containerd");
+        anyhow::bail!("the other checks would only repeat that");
+    }
     host::kernel(found, "/".as_ref());
     count += found.print("kernel");
 

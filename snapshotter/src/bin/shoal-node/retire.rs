@@ -3,7 +3,6 @@
 //! The first sends new pods to overlayfs. The second is a unit that waits for the last container, and removes Shoal. A retirement is under
 //! way exactly while that unit's file exists.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -250,7 +249,7 @@ async fn unregister(
             remove_stranded(containerd).await?;
             watch.has_removed_images = true;
         }
-        let ended_in_cri = if containerd.has_cri().await? { client.ended_in_cri().await? } else { HashSet::new() };
+        let in_cri = if containerd.has_cri().await? { Some(client.living_in_cri().await?) } else { None };
         let mut living = Vec::new();
         for client in client.namespaces().await? {
             let ours = client
@@ -259,9 +258,17 @@ async fn unregister(
                 .into_iter()
                 .filter(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
             for container in ours {
-                match client.namespace == CRI_NAMESPACE && ended_in_cri.contains(&container.id) {
-                    true => ended.push(container.id),
-                    false => living.push(format!("{}/{:.12}", client.namespace, container.id)),
+                let label = |name| container.labels.get(name);
+                // CRI forgets a container that it cannot load, and nothing would ever remove that.
+                let is_of_cri = client.namespace == CRI_NAMESPACE && label("io.cri-containerd.kind").is_some();
+                if is_of_cri && in_cri.as_ref().is_some_and(|living| !living.contains(&container.id)) {
+                    ended.push(container.id);
+                } else if let Some((namespace, pod)) =
+                    label("io.kubernetes.pod.namespace").zip(label("io.kubernetes.pod.name"))
+                {
+                    living.push(format!("those of the pod {namespace}/{pod}"));
+                } else {
+                    living.push(format!("{}/{:.12}", client.namespace, container.id));
                 }
             }
         }

@@ -14,7 +14,7 @@ use crate::containerd::Containerd;
 use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::settings::{NYDUS, OVERLAYFS, Stage};
-use crate::{Node, adopt, images, retire, service};
+use crate::{Node, adopt, images, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
@@ -22,11 +22,6 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     let containerd = found.check(Containerd::find(node).await, "run `systemctl start containerd`")?;
     found.note(format!("{}.{}, {}", containerd.version.0, containerd.version.1, containerd.config.display()));
     found.check(containerd.check_version(), "install a newer containerd")?;
-    if retire::is_under_way() {
-        let fix = "to keep Shoal, run `shoal-node install`; `journalctl -u shoal-retire` says what it waits for";
-        found.problem("Shoal is being removed from this node", fix);
-        return None;
-    }
     let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
     if [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader)) {
         found.problem("a run of shoal-node has not finished", "wait for it, or repeat it");
