@@ -119,7 +119,7 @@ fn bytes_are_reported_by_source() {
     let bytes =
         |kind: &str, name: &str| node.metric(&format!("nydus_p2p_sources_{kind}_bytes_total{{name=\"{name}\"}}"));
     assert_eq!([bytes("fetched", "hub"), bytes("served", "hub"), bytes("fetched", "data")], [2 * MIB, 4 * MIB, 0]);
-    let mut curl = std::process::Command::new("curl");
+    let mut curl = Command::new("curl");
     curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"]).arg(node.dir.path().join("data/control.sock"));
     let cache: nydus_backend::control::Cache =
         serde_json::from_slice(&curl.arg("http://x/cache").output().unwrap().stdout).unwrap();

@@ -31,7 +31,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     say!("the node is set up");
 
     let (started, mut taint, mut reported) = (Instant::now(), settings.taint.as_deref(), None);
-    let (mut compared, mut drift) = (started, None);
+    let (mut compared, mut drift) = (started, find_drift(&settings).await);
     loop {
         if compared.elapsed() > DRIFT_INTERVAL {
             (compared, drift) = (Instant::now(), find_drift(&settings).await);
@@ -93,16 +93,14 @@ async fn check(settings: &Settings) -> Result<()> {
 
 /// Only reports it: to restart containerd after each run of a configuration manager would harm more.
 async fn find_drift(settings: &Settings) -> Option<String> {
-    let (snapshotter, containerd) = (settings.snapshotter.clone()?, settings.containerd.clone());
-    if !containerd.configure {
-        return None;
-    }
-    match host::enter(move || package::drift(&snapshotter, &containerd)).await {
-        Ok(changes) => changes.map(|changes| {
-            format!("the node's files have lost Shoal's settings; delete this pod to make these changes: {changes}")
-        }),
-        Err(error) => Some(text::report(&*error)),
-    }
+    let settings = Some(settings.clone()).filter(|settings| settings.containerd.configure)?;
+    let compare = move || {
+        if !settings.mirrored_pulls.is_empty() && settings.containerd.socket.is_none() {
+            pulls::check()?;
+        }
+        settings.snapshotter.map_or(Ok(()), |snapshotter| package::check_files(&snapshotter, &settings.containerd))
+    };
+    host::enter(compare).await.err().map(|error| text::report(&*error))
 }
 
 fn set_ready(ready: bool) -> Result<()> {
@@ -115,7 +113,10 @@ pub(super) fn ready() -> Result<()> {
 }
 
 pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result<()> {
-    ensure!(settings.snapshotter.is_some(), "this node runs only the mirror: use `nydusctl swarm status`");
+    if settings.snapshotter.is_none() {
+        say!("this node runs only the mirror, which counts {} members", mirror::members().await?);
+        return find_drift(settings).await.map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift)));
+    }
     let address = settings.containerd.address();
     let status = host::enter(move || {
         let status = host::command(package::PROGRAM).arg("doctor").args(address).args(image).status();

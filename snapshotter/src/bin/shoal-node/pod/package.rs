@@ -62,11 +62,15 @@ fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<
     [vec!["install".into(), kubelet.into()], containerd.flags()].concat()
 }
 
-/// Returns what the files of containerd and kubelet lack, since something else has rewritten them.
-pub(super) fn drift(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<Option<String>> {
+/// Fails if something else has rewritten the files of containerd or kubelet.
+pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
     let plan =
         service::output(host::command(PROGRAM).args(install_arguments(snapshotter, containerd)).arg("--dry-run"))?;
-    Ok((!plan.contains(NO_CHANGE)).then_some(plan))
+    ensure!(
+        plan.contains(NO_CHANGE),
+        "the node's files have lost Shoal's settings; delete this pod to make these changes: {plan}"
+    );
+    Ok(())
 }
 
 /// Loads the configuration as the snapshotter would, from a copy in `draft`.

@@ -4,10 +4,40 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::files;
 use super::package::HEADER;
+use crate::containerd::Containerd;
+use crate::service::Service;
+use crate::settings::Dump;
+
+const HOSTS: &str = "/etc/containerd/certs.d";
+
+/// Fails if CRI is known not to read the files. Runs on the node.
+pub(super) fn check() -> Result<()> {
+    // The mirror alone also runs where containerd cannot be inspected.
+    let found = Service::find("containerd").ok().flatten().and_then(|service| Containerd::of(service, None).ok());
+    let Some((containerd, dump)) = found.and_then(|found| found.dump().ok().map(|dump| (found, dump))) else {
+        return Ok(());
+    };
+    ensure!(
+        !ignores_hosts(&dump),
+        "containerd pulls past the mirror: set config_path = \"{HOSTS}\" in CRI's section `registry` of {}, without `mirrors` beside it, \
+         and restart containerd",
+        containerd.config.display()
+    );
+    Ok(())
+}
+
+/// containerd 2 may have a default that its dump does not show.
+fn ignores_hosts(Dump(dump): &Dump) -> bool {
+    let path = |plugin| dump.string(&["plugins", plugin, "registry", "config_path"]);
+    let path = path("io.containerd.cri.v1.images")
+        .filter(|path| !path.is_empty())
+        .or_else(|| path("io.containerd.grpc.v1.cri"));
+    path.is_some_and(|path| !path.split(':').any(|directory| Path::new(directory) == Path::new(HOSTS)))
+}
 
 /// Makes `registries` the only ones with a `hosts.toml` of the chart. `etc` is the node's `/etc`.
 pub(super) fn mirror(etc: &Path, registries: &BTreeMap<String, String>) -> Result<()> {
@@ -69,5 +99,18 @@ mod tests {
         assert_eq!(names(), ["free.example", "own.example_5000_"]);
         mirror(etc.path(), &BTreeMap::new()).unwrap();
         assert_eq!(names(), ["own.example_5000_"]);
+    }
+
+    #[test]
+    fn config_path_must_name_the_directory() {
+        for (plugin, path, is_ignored) in [
+            ("grpc.v1.cri", "", true),
+            ("grpc.v1.cri", "/etc/docker/certs.d:/etc/containerd/certs.d/", false),
+            ("cri.v1.images", "/opt/hosts", true),
+            ("cri.v1.images", "", false),
+        ] {
+            let text = format!("[plugins.'io.containerd.{plugin}'.registry]\nconfig_path = '{path}'");
+            assert_eq!(ignores_hosts(&Dump(crate::document::Document::parse(&text).unwrap())), is_ignored, "{text}");
+        }
     }
 }
