@@ -269,6 +269,18 @@ running_hook() {
 }
 
 # The uninstall outlasts the container of its hook.
+scene_data_disk() {
+  uninstalled
+  on n3 'sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
+  chart; lazy elsewhere 4; once n3 "$registry/elsewhere:1-nydus"
+  chart --set cache.nydusdQuota=1GiB
+  on n3 'ls /mnt/data/*.nydus/snapshots | grep -q . && ! test -e /var/lib/containerd/*.nydus/snapshots'
+  says elsewhere on n3 'nydusctl cache ls'
+  helm uninstall shoal -n shoal --timeout 10m
+  await is_clean
+  on n3 'sed -i 2d /etc/containerd/config.toml; systemctl restart containerd kubelet'
+  cleaned
+}
 scene_lost_hook() {
   local helm hook
   installed

@@ -95,8 +95,8 @@ async fn check(settings: &Settings) -> Result<()> {
 async fn find_drift(settings: &Settings) -> Option<String> {
     let settings = Some(settings.clone()).filter(|settings| settings.containerd.configure)?;
     let compare = move || {
-        if !settings.mirrored_pulls.is_empty() && settings.containerd.socket.is_none() {
-            pulls::check()?;
+        if !settings.mirrored_pulls.is_empty() {
+            pulls::check(&settings.containerd)?;
         }
         settings.snapshotter.map_or(Ok(()), |snapshotter| package::check_files(&snapshotter, &settings.containerd))
     };

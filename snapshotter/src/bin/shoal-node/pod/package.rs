@@ -15,8 +15,10 @@ use serde_json::Value;
 use super::files;
 use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
+use crate::document::Document;
 use crate::install::{NO_CHANGE, SNAPSHOTTER_UNIT};
-use crate::service;
+use crate::settings::Dump;
+use crate::{journal, service};
 
 /// The tarball's tree in the pod's image.
 const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
@@ -26,6 +28,8 @@ const CONFIGURATION: &str = "/etc/nydus";
 pub(super) const HEADER: &str = "# Written by Shoal's Helm chart. Change its values, not this file.\n";
 /// The configuration that was last installed. It is missing while an installation is under way, and `purge` deletes it.
 const INSTALLED: &str = "/etc/nydus/chart.json";
+/// The snapshotter's root below containerd's.
+const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const CACHES: Directories = Directories("nydusd-directories");
 
 /// The text of each file.
@@ -38,7 +42,8 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
          leave the node out with nodeSelector"
     );
     host::await_earlier_step()?;
-    let (tree, configuration) = (host::state("package"), render(&snapshotter.files, node)?);
+    let root = own_root(containerd)?;
+    let (tree, configuration) = (host::state("package"), render(&snapshotter.files, node, root.as_deref())?);
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
     let is_current = files::is_copy(Path::new(IMAGE_TREE), &tree)?
         && files::holds(Path::new(INSTALLED), &serde_json::to_vec(&configuration)?);
@@ -49,12 +54,24 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         files::write(&before.join("chart.json"), &installed, 0o600)?;
         files::remove(Path::new(INSTALLED))?;
     }
-    if let Some(directory) = &snapshotter.cache_directory {
-        CACHES.add(directory)?;
-    }
+    let directories = [snapshotter.cache_directory.as_deref(), root.as_deref().map(Path::new)];
+    directories.into_iter().flatten().try_for_each(|directory| CACHES.add(directory))?;
     deploy(Path::new(IMAGE_TREE), &configuration).or_else(|error| restore(&before, error))?;
     files::remove(&before)?;
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
+}
+
+/// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk; and it never moves.
+fn own_root(containerd: &Containerd) -> Result<Option<String>> {
+    if let Some(text) = journal::read(&Path::new(CONFIGURATION).join("config.toml"))? {
+        // Any other is the operator's, and must not be deleted with the chart.
+        return Ok(Document::parse(&text)?.string(&["root"]).filter(|root| root.ends_with(ROOT)).map(str::to_owned));
+    }
+    // `install` reports a containerd that cannot be inspected.
+    let Some((_, Dump(dump))) = containerd.inspect() else { return Ok(None) };
+    let root =
+        dump.string(&["root"]).map(|root| root.trim_end_matches('/')).filter(|root| *root != "/var/lib/containerd");
+    Ok(root.map(|root| format!("{root}{ROOT}")))
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
@@ -140,12 +157,15 @@ fn is_ours() -> bool {
 }
 
 /// Returns the text of each configuration file of a node.
-fn render(files: &BTreeMap<String, Value>, node: &str) -> Result<Configuration> {
+fn render(files: &BTreeMap<String, Value>, node: &str, root: Option<&str>) -> Result<Configuration> {
     let text = |name: &str, mut content: Value| match content {
         Value::String(text) => anyhow::Ok(text),
         _ if name.ends_with(".toml") => {
             if let Some(Value::Object(section)) = content.get_mut("kubernetes") {
                 section.insert("node_name".into(), node.into());
+            }
+            if let (Some(root), "config.toml", None) = (root, name, content.get("root")) {
+                content["root"] = root.into();
             }
             Ok(format!("{HEADER}{}", toml::to_string(&content)?))
         }
@@ -166,8 +186,9 @@ mod tests {
     #[test]
     fn configuration_keeps_integers_and_names_node() {
         let files = json!({"config.toml": {"kubernetes": {"events": true}, "version": 1}, "ca.crt": "PEM\n"});
-        let rendered = render(&serde_json::from_value(files).unwrap(), "n1").unwrap();
-        let expected = format!("{HEADER}version = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
+        let rendered = render(&serde_json::from_value(files).unwrap(), "n1", Some("/data")).unwrap();
+        let expected =
+            format!("{HEADER}root = \"/data\"\nversion = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
         assert_eq!([&rendered["config.toml"], &rendered["ca.crt"]], [&expected, "PEM\n"]);
     }
 
@@ -180,7 +201,7 @@ mod tests {
                 "config.toml": {"version": 1, "daemon": {"recover_policy": policy, "nydusd_config": "/not/yet.json"}},
                 "config.json": {"device": device, "fs_prefetch": {"enable": true, "threads_count": threads}},
             });
-            let configuration = render(&serde_json::from_value(files).unwrap(), "n1").unwrap();
+            let configuration = render(&serde_json::from_value(files).unwrap(), "n1", None).unwrap();
             check(&configuration, &dir.path().join("draft")).map_err(|error| text::report(&*error))
         };
         assert_eq!(checked("restart", json!(2)), Ok(()));

@@ -8,19 +8,15 @@ use anyhow::{Context, Result, ensure};
 
 use super::files;
 use super::package::HEADER;
-use crate::containerd::Containerd;
-use crate::service::Service;
+use super::settings::Containerd;
 use crate::settings::Dump;
 
 const HOSTS: &str = "/etc/containerd/certs.d";
 
 /// Fails if CRI is known not to read the files. Runs on the node.
-pub(super) fn check() -> Result<()> {
+pub(super) fn check(containerd: &Containerd) -> Result<()> {
     // The mirror alone also runs where containerd cannot be inspected.
-    let found = Service::find("containerd").ok().flatten().and_then(|service| Containerd::of(service, None).ok());
-    let Some((containerd, dump)) = found.and_then(|found| found.dump().ok().map(|dump| (found, dump))) else {
-        return Ok(());
-    };
+    let Some((containerd, dump)) = containerd.inspect() else { return Ok(()) };
     ensure!(
         !ignores_hosts(&dump),
         "containerd pulls past the mirror: set config_path = \"{HOSTS}\" in CRI's section `registry` of {}, without `mirrors` beside it, \

@@ -10,6 +10,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::service::Service;
+use crate::settings::Dump;
+
 /// What the installer makes of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum State {
@@ -58,6 +61,13 @@ impl Containerd {
     /// Returns the flags of `shoal-node` that name the socket.
     pub(super) fn address(&self) -> Vec<OsString> {
         self.socket.iter().flat_map(|socket| ["--containerd".into(), socket.into()]).collect()
+    }
+
+    /// Returns the node's containerd with its configuration; none if that cannot be found out. Runs on the node.
+    pub(super) fn inspect(&self) -> Option<(crate::containerd::Containerd, Dump)> {
+        let found = crate::containerd::Containerd::of(Service::find("containerd").ok()??, None).ok()?;
+        let is_meant = self.socket.as_ref().is_none_or(|socket| *socket == found.socket);
+        found.dump().ok().filter(|_| is_meant).map(|dump| (found, dump))
     }
 
     /// Returns the flags of `install` and `retire`.
