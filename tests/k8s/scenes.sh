@@ -271,7 +271,8 @@ running_hook() {
 # The uninstall outlasts the container of its hook.
 scene_data_disk() {
   uninstalled
-  on n3 'sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
+  on n3 'systemctl stop containerd; cp -a /var/lib/containerd /mnt/data
+    sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
   chart; lazy elsewhere 4; once n3 "$registry/elsewhere:1-nydus"
   chart --set cache.nydusdQuota=1GiB
   on n3 'ls /mnt/data/*.nydus/snapshots | grep -q . && ! test -e /var/lib/containerd/*.nydus/snapshots'
@@ -354,8 +355,17 @@ scene_untouched_containerd() {
   chart --set containerd.configure=false
   says proxy_plugins installer_log n1
   same "$before" "$(state)"
-  uninstalled
-  same "$before" "$(state)"
+  # The operator applies the changes, on a node that has its images only in overlayfs.
+  app local:1 1; once n1 "$registry/local:1"; unpublish local 1
+  on n1 'cp /etc/containerd/config.toml /root/before.toml'
+  installer_log n1 | sed -n '/^--- /,/^make these changes/p' | lab exec n1 patch /etc/containerd/config.toml
+  on n1 'grep -q "snapshotter = .nydus" /etc/containerd/config.toml; systemctl restart containerd'
+  once n1 "$registry/local:1"
+  helm uninstall shoal -n shoal --timeout 10m
+  on n1 'sed -i "s/snapshotter = .nydus./snapshotter = \"overlayfs\"/" /etc/containerd/config.toml; systemctl restart containerd'
+  await says 'proxy_plugins' on n1 'journalctl -n 30 -u shoal-retire'
+  on n1 'cp /root/before.toml /etc/containerd/config.toml; systemctl restart containerd'
+  cleaned
 }
 
 # After a complete removal, and while one still waits for a pod; then the two other ways out.

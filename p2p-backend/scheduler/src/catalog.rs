@@ -33,6 +33,9 @@ pub(crate) struct Blob {
     pub(crate) size_hint: Option<SizeClaim>,
     pub(crate) registry: RegistryRecord,
     pub(crate) attestations: Attestations,
+    /// After a mismatch of the whole: the peers whose attestations the registry contradicts, each with a piece. They are guilty only
+    /// once the registry's own bytes have matched.
+    pub(crate) accused: Option<BTreeMap<Peer, u32>>,
     /// Since when it is no longer advertised, and due to be deleted.
     pub(crate) withdrawn: Option<Time>,
     origin: Origin,

@@ -139,6 +139,8 @@ impl Backoff {
 pub(crate) struct Attempts {
     pub(crate) referrals: u32,
     pub(crate) home_busy: u32,
+    /// Those of them that named no holder, as does a node that has quarantined this one.
+    pub(crate) home_refusals: u32,
     pub(crate) registry_failures: u32,
     /// No peer is asked before.
     pub(crate) not_before: Time,

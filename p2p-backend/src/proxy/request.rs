@@ -86,7 +86,8 @@ pub(crate) enum Refused {
     Method,
     /// A path outside the registry protocol.
     #[error(
-        "`{0}` is not a path of the registry protocol that a mirror serves (/v2/<name>/blobs|manifests/<reference>)"
+        "`{0}` is not a path of the registry protocol that a mirror serves (/v2/<name>/blobs|manifests/<reference>); \
+         the routes of sources begin with /hf/NAME/, /pypi/NAME/simple/ and /files/NAME/"
     )]
     Path(String),
     /// No registry named, and no default.

@@ -139,6 +139,9 @@ impl Source {
         let pin = self.driver.store.pin(digest, size);
         let pin =
             pin.ok_or_else(|| self.client.invalid("states another size for a file that is being read; try again"))?;
+        if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
+            return Err(Failure::Corrupt);
+        }
         self.driver.admit(&access, size);
         let (key, credential) = (self.keys.key(&access), file.credential.clone());
         let whole = range == (0..size) || is_open_ended(asked);

@@ -29,6 +29,10 @@ pub(super) enum Failure {
     Range { size: u64 },
     #[error("the content does not match If-Match")]
     Precondition,
+    #[error(
+        "the source keeps sending other bytes than the hash that it states for this file; it is asked again in a minute"
+    )]
+    Corrupt,
     #[error("{0}")]
     Upstream(Arc<UpstreamError>),
     /// The source's own refusal or failure, which is relayed.
@@ -49,6 +53,7 @@ impl Failure {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Body(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Corrupt => StatusCode::BAD_GATEWAY,
             Self::Range { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
             Self::Precondition => StatusCode::PRECONDITION_FAILED,
             Self::Upstream(error) => match &**error {
@@ -73,6 +78,12 @@ impl Failure {
         // A hub's clients print it, also for HEAD.
         headers.extend(text.parse().ok().map(|text| (http::HeaderName::from_static("x-error-message"), text)));
         match self {
+            // The text is ours, unless the source has one.
+            Self::Answer(document) if document.is_failure() && document.body.is_empty() => {
+                let (mut theirs, _) = respond(document).into_parts();
+                theirs.headers.remove(CONTENT_TYPE);
+                headers.extend(theirs.headers);
+            }
             Self::Answer(document) => answer = respond(document),
             Self::Range { size } => {
                 headers.extend(format!("bytes */{size}").parse().ok().map(|range| (CONTENT_RANGE, range)));

@@ -49,12 +49,17 @@ pub(super) async fn answer(
     credential.is_lent &= request.query.is_none();
     credential.query = request.query.as_deref().map(Into::into);
     let question = source.about_file(&locator, &credential).revalidated(request.revalidates);
-    let document = successful(source.document(question).await?)?;
-    if document.object().is_none() && request.method == http::Method::GET {
+    let document = source.document(question).await?;
+    let is_relayed = match request.method {
+        // The URL may be signed for HEAD alone.
+        http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),
+        _ => !document.head.is_refusal && document.object().is_none(),
+    };
+    if is_relayed {
         let response = source.forward(request, source.url(&locator, credential.query.as_deref()), &credential).await?;
         return Ok(source.relay(response, None, permit));
     }
-    source.download(request, File { document, locator, credential }, permit).await
+    source.download(request, File { document: successful(document)?, locator, credential }, permit).await
 }
 
 pub(super) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, Failure> {

@@ -163,9 +163,13 @@ pub(super) async fn resolve(source: &Arc<Source>, locator: &str, credential: &Cr
     };
     // A listing grants nothing.
     let mut document = source.client.probe(&url, credential).await?;
-    // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
-    document.set_header(CONTENT_ENCODING.as_str(), None);
+    if locator.ends_with("gz") {
+        // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
+        document.set_header(CONTENT_ENCODING.as_str(), None);
+    }
     match hash.parse().ok().map(Object).filter(|object| object.check() == Check::Sha256) {
+        // The hash is that of the decoded bytes, which the client checks.
+        _ if document.header(CONTENT_ENCODING.as_str()).is_some_and(|encoding| encoding != "identity") => {}
         Some(Object(digest)) if document.head.size.is_some() => {
             (document.head.object, document.head.is_immutable) = (Some(digest.0), true);
             document.set_header(ETAG.as_str(), Some(format!("\"{digest}\"")));

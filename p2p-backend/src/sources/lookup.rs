@@ -26,6 +26,8 @@ use crate::origin::Credential;
 const FRESH: Duration = Duration::from_secs(30);
 /// For this long after a source was too slow, copies are used at once while it is asked in the background.
 const SILENCE: Duration = Duration::from_secs(15);
+/// Requests to such a source that may hang at once, for documents of which there is a copy.
+const MAX_PROBES: usize = 32;
 
 type Outcome = Result<Document, Failure>;
 type Flight = Shared<BoxFuture<'static, Outcome>>;
@@ -129,30 +131,30 @@ impl Source {
             return Ok(own.clone());
         }
         let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
-        let flight = self.flight(key, question, own.clone());
         let is_silent = lock(&self.flights.silent_until).is_some_and(|until| Instant::now() < until);
-        let patience = if is_silent { Duration::ZERO } else { self.timeouts.headers };
-        match tokio::time::timeout(patience, flight.clone()).await {
-            Ok(Ok(document)) => return Ok(document),
-            Ok(Err(_)) => {}
-            Err(_) if is_silent => {}
-            Err(_) => *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE),
+        let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
+        let (before, mut question) = (own.clone(), Some(question));
+        let flight = question.take_if(|_| asks_at_once).map(|question| self.flight(key, question, before.clone()));
+        if let Some(flight) = flight.clone().filter(|_| !is_silent) {
+            match tokio::time::timeout(self.timeouts.headers, flight).await {
+                Ok(Ok(document)) => return Ok(document),
+                Ok(Err(_)) => {}
+                Err(_) => *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE),
+            }
         }
         let is_refused = own.as_ref().is_some_and(|own| own.head.is_refusal);
         let copy = match self.copy_among(key, own, takes_peers).await {
             None if !is_refused => derived.await,
             copy => copy,
         };
-        match (copy, flight.peek()) {
-            (Some(mut copy), None | Some(Err(_))) => {
-                copy.set_header(
-                    WARNING.as_str(),
-                    Some("110 - \"the source is unavailable; this is an earlier answer\"".into()),
-                );
-                Ok(copy)
-            }
-            _ => flight.await,
+        let is_answered = flight.as_ref().and_then(Shared::peek).is_some_and(Result::is_ok);
+        if let Some(mut copy) = copy.filter(|_| !is_answered) {
+            let warning = "110 - \"the source is unavailable; this is an earlier answer\"";
+            copy.set_header(WARNING.as_str(), Some(warning.into()));
+            return Ok(copy);
         }
+        let flight = flight.or_else(|| Some(self.flight(key, question?, before)));
+        flight.expect("the question was either asked or kept").await
     }
 
     /// Returns what the source has last answered this node, however old.

@@ -23,6 +23,9 @@ const MAX_OBJECTS: usize = 1024;
 /// An object with more unverified beginnings is not resumed.
 const MAX_PREFIXES: usize = 64;
 
+/// After so many mismatches in a row, a file is refused for so many seconds: a client that makes progress would try for ever.
+const HOPELESS: (u32, u64) = (3, 60);
+
 /// A length, and the hash of so many bytes.
 type Prefix = (u64, Vec<u8>);
 
@@ -39,6 +42,14 @@ pub(super) struct Record {
     /// A client may have wrong bytes.
     pub(super) is_wrong: bool,
     prefixes: Vec<Prefix>,
+    /// Since the last match.
+    mismatches: u32,
+}
+
+impl Record {
+    pub(super) fn is_hopeless(&self) -> bool {
+        self.mismatches >= HOPELESS.0 && seconds_since_1970() < self.changed + HOPELESS.1
+    }
 }
 
 impl SentPrefixes {
@@ -62,7 +73,7 @@ impl SentPrefixes {
         (record.changed, record.is_wrong) = (now, record.is_wrong || record.prefixes.len() > MAX_PREFIXES);
         if record.is_wrong {
             record.prefixes.clear();
-        } else if record.prefixes.is_empty() {
+        } else if record.prefixes.is_empty() && record.mismatches == 0 {
             records.remove(&digest.0);
         }
         if records.len() > MAX_OBJECTS
@@ -121,15 +132,19 @@ impl Verifier for ResumeVerifier {
             }
         }
         if !self.hash.update(bytes) {
-            // Unless this is the first response, and all of it is held back.
-            if start > 0 || self.range.start > 0 {
-                self.sent.update(&self.digest, |record| record.is_wrong = true);
-            }
+            self.sent.update(&self.digest, |record| {
+                record.mismatches += 1;
+                // Unless this is the first response, and all of it is held back.
+                record.is_wrong |= start > 0 || self.range.start > 0;
+            });
             return self.reject(Rejection::Object);
         }
         self.at = end;
-        if end == self.range.end && !self.prefixes.is_empty() {
-            self.sent.update(&self.digest, |record| record.prefixes.retain(|prefix| !self.prefixes.contains(prefix)));
+        if end == self.range.end && self.sent.of(&self.digest).is_some() {
+            self.sent.update(&self.digest, |record| {
+                record.mismatches = 0;
+                record.prefixes.retain(|prefix| !self.prefixes.contains(prefix));
+            });
         }
         Ok(())
     }
@@ -180,7 +195,7 @@ mod tests {
     #[test]
     fn mismatch_counts_once_bytes_were_sent() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(send(dir.path(), 0, &[b"0X23456789"]), (Err(Rejection::Object), None));
+        assert_eq!(send(dir.path(), 0, &[b"0X23456789"]), (Err(Rejection::Object), Some(false)));
         assert_eq!(send(dir.path(), 0, &[b"0X23", b"456789"]), (Err(Rejection::Object), Some(true)));
     }
 }

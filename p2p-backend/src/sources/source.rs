@@ -34,6 +34,8 @@ use crate::transfer::upstream::source::{FileRead, FileReader};
 
 /// Beyond this many targets all are dropped, which costs a request for each file that is being read.
 const MAX_TARGETS: usize = 16_384;
+/// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
+const REPLICA_TRIES: u32 = 10;
 
 pub(super) struct Source {
     pub(super) kind: Kind,
@@ -204,13 +206,17 @@ impl Source {
     async fn read_at(&self, target: Target, read: &FileRead) -> Result<reqwest::Response, UpstreamError> {
         let range = format!("bytes={}-{}", read.range.start, read.range.end.saturating_sub(1)).parse().ok();
         let request = Outgoing::new(Method::GET, target.url).with(RANGE, range).with(IF_MATCH, target.etag.clone());
-        let mut response = self.client.send(request, &read.credential).await?;
+        let mut tries = 1..REPLICA_TRIES;
+        let mut response = loop {
+            let response = self.client.send(request.clone(), &read.credential).await?;
+            // A server may ignore If-Match.
+            let is_other = target.etag.as_ref().is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
+            if !(response.status() == StatusCode::PRECONDITION_FAILED || (response.status().is_success() && is_other)) {
+                break response;
+            }
+            tries.next().ok_or_else(|| self.refused(StatusCode::NOT_FOUND))?;
+        };
         let status = response.status();
-        // A server may ignore If-Match.
-        let has_changed = target.etag.is_some_and(|etag| response.headers().get(ETAG) != Some(&etag));
-        if status == StatusCode::PRECONDITION_FAILED || (status.is_success() && has_changed) {
-            return Err(self.refused(StatusCode::NOT_FOUND));
-        }
         if !status.is_success() {
             return Err(UpstreamError::of(
                 &self.client.label(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Urgency;
 
 use super::Driver;
@@ -198,15 +199,17 @@ impl BlobReader {
                 (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
             }
         };
+        let by = self.driver.upstreams.name(Upstream::Registry, self.context.registry());
         let reason = match rejection {
             None => return Ok(true),
             Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",
             Some(Rejection::Object) => {
+                tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
                 self.driver.refute(&self.pin);
                 "digest mismatch: the end is held back, and the next request fetches it again"
             }
         };
-        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason: reason.into() }))
+        Err(Arc::new(UpstreamError::Invalid { by: by.into(), reason: reason.into() }))
     }
 
     /// Fetches the rest without reading it.

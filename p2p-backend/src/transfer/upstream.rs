@@ -205,7 +205,7 @@ impl Upstreams {
             let Ok(url) = source.url() else { continue };
             let options = ClientOptions {
                 tls: Tls { skip_verify: source.skip_verify, ca_cert_files: source.ca_files.clone() },
-                timeouts: limits(times.first_byte_registry),
+                timeouts: limits(times.first_byte_registry.max(source::FIRST_BYTE)),
                 ..ClientOptions::default()
             };
             let name = format!("source {}", source.name);

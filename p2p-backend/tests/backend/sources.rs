@@ -16,7 +16,7 @@ use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::files::Files;
 use nydus_test_support::sources::hub::Hub;
 use nydus_test_support::sources::index::Index;
-use nydus_test_support::sources::server::{Fault, Server};
+use nydus_test_support::sources::server::{Fault, Response, Server};
 
 use crate::node::Node;
 

@@ -80,7 +80,7 @@ impl Response {
     }
 
     /// A page or an answer of an API, which can be revalidated.
-    pub(super) fn document(request: &Request, kind: &str, text: impl ToString) -> Self {
+    pub fn document(request: &Request, kind: &str, text: impl ToString) -> Self {
         let body = Content::of(text.to_string());
         let etag = format!("W/\"{}\"", &body.sha256()[..20]);
         let response = if request.header("if-none-match") == etag { Self::new(304) } else { Self::whole(200, body) };
@@ -88,7 +88,7 @@ impl Response {
     }
 
     /// The requested range of a file.
-    pub(super) fn file(request: &Request, content: &Content) -> Self {
+    pub fn file(request: &Request, content: &Content) -> Self {
         let (size, whole) = (content.size, Self { is_file: true, ..Self::whole(200, content.clone()) });
         let whole = whole.header("Accept-Ranges", "bytes").header("Content-Type", "application/octet-stream");
         let asked = request.header("range").strip_prefix("bytes=").and_then(|range| range.split_once('-'));
@@ -104,7 +104,8 @@ impl Response {
         Self { status: 206, range, ..whole }.header("Content-Range", stated)
     }
 
-    pub(super) fn header(mut self, name: &str, value: impl std::fmt::Display) -> Self {
+    /// Adds a header.
+    pub fn header(mut self, name: &str, value: impl std::fmt::Display) -> Self {
         self.headers += &format!("{name}: {value}\r\n");
         self
     }

@@ -314,8 +314,12 @@ impl OutgoingRequests {
             Urgency::Prefetch => cx.config.prefetch_window,
         };
         let stalled = self.0.values().filter(|request| request.is_stalled(cx)).count();
-        let requests = self.0.values().filter(|request| request.readers >= Some(urgency)).count();
-        requests + reads.for_readers(urgency) < window + stalled
+        self.in_use(reads, urgency) < window + stalled
+    }
+
+    /// Counts the requests and reads for local readers that are at least so urgent.
+    pub(crate) fn in_use(&self, reads: &RegistryReads, urgency: Urgency) -> usize {
+        self.0.values().filter(|request| request.readers >= Some(urgency)).count() + reads.for_readers(urgency)
     }
 
     /// Counts the pieces of a blob that take no room in its window, because they do not load the link: stalled ones, those behind

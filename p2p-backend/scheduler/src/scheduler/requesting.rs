@@ -229,6 +229,7 @@ impl Scheduler {
                 self.downloads.holder_busy(at, self.peers.health.piece_time(), now);
             }
             self.downloads.update(at, |download| {
+                download.attempts.home_refusals += u32::from(scope.is_to_home() && holders.is_empty());
                 download.attempts.home_busy += u32::from(scope.is_to_home());
                 download.progress.postpone_within(self.cx.adaptive_timeout(self.cx.config.deadline), now);
             });

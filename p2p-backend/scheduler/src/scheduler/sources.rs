@@ -31,6 +31,8 @@ const TAKEOVER_CANDIDATES: usize = 32;
 const BUSY_UNTIL_STAND_IN: u32 = 2;
 /// Busy replies after which, given half a deadline, the next home node is asked.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
+/// Busy replies without a holder, two seconds of them, after which a home node is passed over however slow the pieces have been.
+const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
 /// Prefetch falls back to the registry so many times later, because home nodes take turns.
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// How long a backoff that peers reported delays a download.
@@ -76,12 +78,23 @@ impl Scheduler {
             if !skips_window && is_full == Some(urgency) {
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads.update(at, |download| download.wait_for_window(long, now));
-            } else if !is_owed && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) {
+            } else if !is_owed
+                && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency)
+                && !self.overtakes(at)
+            {
                 return self.downloads.starve(object, urgency);
             } else if let Some(plan) = self.plan(at) {
                 self.execute(plan, at, hedges);
             }
         }
+    }
+
+    /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
+    fn overtakes(&self, at: Place) -> bool {
+        let is_first = self.downloads.is_next(at) && self.downloads.fetching(at.object, Urgency::Demand) == 0;
+        is_first
+            && self.has_peers()
+            && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
 
     fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
@@ -382,6 +395,7 @@ impl Scheduler {
         // A busy home node remains the home node for a limited time, because the next one would read the registry again.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
             && download.progress.elapsed(now) >= self.cx.adaptive_timeout(self.cx.config.deadline / 2);
+        let skips_busy = skips_busy || download.attempts.home_refusals >= REFUSALS_UNTIL_NEXT_HOME;
         let above =
             [&homes.zone, &homes.all].into_iter().flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
         for peer in above.filter(|peer| self.usable(peer)) {

@@ -33,6 +33,7 @@ pub(super) async fn answer(
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
     match serve(source, request, place, permit).await {
+        Err(Failure::Corrupt) => Err(Failure::Corrupt),
         // Clients give up at a 5xx to GET, but retry after 429.
         Err(failure) if request.method == Method::GET && failure.status().is_server_error() => {
             tracing::debug!(path = request.path, %failure, "asking the caller to retry");

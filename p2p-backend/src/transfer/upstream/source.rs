@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use nydus_registry::registry::Client;
@@ -10,6 +11,9 @@ use nydus_scheduler::Object;
 
 use super::{Call, UpstreamError, Upstreams};
 use crate::origin::{Credential, Origin};
+
+/// The least timeout for the headers of a source: an index may be a cache that fetches a file before it answers.
+pub(super) const FIRST_BYTE: Duration = Duration::from_secs(60);
 
 /// A range of a file of a source.
 #[derive(Debug)]

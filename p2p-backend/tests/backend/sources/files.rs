@@ -1,9 +1,11 @@
 //! Files of HTTP servers and S3.
 
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use nydus_test_support::needs::{Need, met};
 use nydus_test_support::sources::files::{KEY_ID, REGION, SECRET};
+use nydus_test_support::sources::server::Request;
 
 use super::*;
 
@@ -124,4 +126,27 @@ fn bytes_are_reported_by_source() {
     let cache: nydus_backend::control::Cache =
         serde_json::from_slice(&curl.arg("http://x/cache").output().unwrap().stdout).unwrap();
     assert_eq!(cache.sources, [("hub".to_owned(), cache.blobs.into_keys().collect())].into());
+}
+
+#[test]
+fn replicas_may_differ_in_their_etags() {
+    let (content, count) = (Content::noise(1, 20 * MIB), AtomicU32::new(0));
+    let served = content.clone();
+    let balancer = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
+        let etag = format!("\"{}\"", count.fetch_add(1, Ordering::Relaxed) % 3);
+        let is_meant = ["", &etag].contains(&request.header("if-match"));
+        if is_meant { Response::file(request, &served).header("ETag", etag) } else { Response::new(412) }
+    });
+    let balancer = balancer.unwrap();
+    let node = cluster(&[source("data", "files", &balancer.url())]).remove(0);
+    assert_whole(&get(&node, "/files/data/file", &[]), &content);
+}
+
+#[test]
+fn url_signed_for_head_is_answered() {
+    let only_head = |request: &Request| Response::new(if request.method == "HEAD" { 200 } else { 403 });
+    let bucket = Server::start(Ipv4Addr::LOCALHOST.into(), only_head).unwrap();
+    let node = cluster(&[source("data", "files", &bucket.url())]).remove(0);
+    assert_status(&head(&node, "/files/data/file?X-Amz-Signature=1", &[]), &[200]);
+    assert_status(&get(&node, "/files/data/file?X-Amz-Signature=1", &[]), &[403]);
 }

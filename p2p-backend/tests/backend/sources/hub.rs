@@ -222,3 +222,17 @@ fn clients_recover_from_wrong_and_cut_bodies() {
         assert_model(&user, &files);
     }
 }
+
+#[test]
+fn file_that_is_always_wrong_ends_in_an_error() {
+    let origins = Origins::start();
+    let (hub, node, path) = (&origins.hub, origins.node(), "/hf/hub/org/model/resolve/main/weights");
+    hub.push("org/model", &[("weights", Content::noise(1, 3 * MIB))]);
+    let wrong = |_| {
+        hub.cdn.state().fault = Some(Fault::Wrong(20));
+        get(&node, path, &[])
+    };
+    let answers: Vec<Answer> = (0..4).map(wrong).collect();
+    assert!(answers[..3].iter().all(|answer| answer.status == 429 || !answer.is_complete), "{answers:?}");
+    assert!(answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"), "{answers:?}");
+}

@@ -168,3 +168,22 @@ fn index_failure_is_never_404() {
         }
     }
 }
+
+#[test]
+fn encoded_file_is_passed_through_unless_its_name_says_so() {
+    let (packed, plain) = (Content::noise(1, 1000), Content::noise(2, 3000));
+    let links = [("a-1.tar.gz", &packed), ("a-1-py3-none-any.whl", &plain)];
+    let page: String = links.map(|(name, hashed)| format!("<a href='/{name}#sha256={}'>", hashed.sha256())).concat();
+    let served = packed.clone();
+    let index = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| match &*request.path() {
+        "/simple/a/" => Response::document(request, "text/html", &page),
+        _ => Response::file(request, &served).header("Content-Encoding", "gzip"),
+    });
+    let index = index.unwrap();
+    let node = cluster(&[source("pypi", "pypi", &index.url())]).remove(0);
+    for (name, encoding) in [("a-1.tar.gz", ""), ("a-1-py3-none-any.whl", "gzip")] {
+        let answer = get(&node, &format!("/pypi/pypi/files/{}/{name}", index.address), &[]);
+        assert_whole(&answer, &packed);
+        assert_eq!(answer.header("content-encoding"), encoding);
+    }
+}

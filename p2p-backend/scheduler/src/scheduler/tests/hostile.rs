@@ -171,3 +171,47 @@ fn conflict_blames_a_peer_only_if_the_object_has_a_check() {
         assert!(scheduler.catalog.has(object.at(0)) && !scheduler.catalog.has(object.at(1)), "{commands:?}");
     }
 }
+
+#[test]
+fn peer_is_blamed_for_a_mismatch_only_once_the_registry_is_right() {
+    let blames = |commands: Vec<Command>| commands.iter().any(|command| matches!(command, Command::Quarantine { .. }));
+    for (is_registry_right, outcome) in
+        [(true, Event::Verified { object: OBJECT }), (false, Event::Corrupt { object: OBJECT, pieces: (0..1).into() })]
+    {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1)]));
+        let pieces = vec![(0, protocol::PieceAttestation { by: other(1), sum: [1; 32] })];
+        scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(PIECE), pieces, sealed: false });
+        scheduler.step(at(100_000), Event::Corrupt { object: OBJECT, pieces: (0..1).into() });
+        let mut want = want(1, 0..1, Urgency::Demand, None);
+        if let Event::Want { size, reader, .. } = &mut want {
+            (*size, reader.no_mirror) = (Some(PIECE), true);
+        }
+        let reading = reading(&scheduler.step(at(100_000), want));
+        assert!(!blames(scheduler.step(at(100_001), Event::ReadPiece { reading, piece: 0, sum: [2; 32] })));
+        assert_eq!(blames(scheduler.step(at(100_002), outcome)), is_registry_right);
+    }
+}
+
+#[test]
+fn quarantined_node_reads_past_its_home_after_slow_pieces() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let (_, mut commands) = begin_elsewhere(&mut scheduler, &mut (0..100), None);
+    let object = asks(&commands).remove(0).2.object;
+    for step in 0..600 {
+        scheduler.cx.timing.received(Some(1000), at(40_000 + step * 100));
+    }
+    assert!(scheduler.cx.adaptive_timeout(Duration::ZERO) > Duration::from_secs(60));
+    let is_read = (100_000..105_000).step_by(10).any(|now| {
+        let mut next = Vec::new();
+        for (outgoing, _, request) in asks(&commands).into_iter().filter(|(.., request)| request.object == object) {
+            let frame = Frame::Busy { mask: request.mask, holders: Vec::new() };
+            next.extend(scheduler.step(at(now), Event::Framed { outgoing, frame }));
+        }
+        next.extend(until(&mut scheduler, at(now)));
+        commands = next;
+        commands.iter().any(|command| matches!(command, Command::Read(read) if read.object == object))
+    });
+    assert!(is_read);
+}

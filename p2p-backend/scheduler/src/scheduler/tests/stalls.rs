@@ -82,3 +82,16 @@ fn cached_only_request_has_short_deadline() {
     assert!(!left(&until(&mut scheduler, at(100_400)), outgoing));
     assert!(left(&until(&mut scheduler, at(100_600)), outgoing));
 }
+
+#[test]
+fn slow_blobs_leave_a_request_for_each_new_one() {
+    let config = Config::default();
+    let (mut scheduler, window) = (new_scheduler(config.clone()), config.node_window);
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let begins = |number: &u8| {
+        let commands = scheduler.step(at(100_000), begin(*number, None));
+        asks(&commands).iter().any(|(.., request)| request.mode == RequestMode::Home) || !reads(&commands).is_empty()
+    };
+    let begun = (0..100).filter(begins).count();
+    assert!((window + 1..=2 * window).contains(&begun), "{begun}");
+}

@@ -32,7 +32,13 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
 
     let (started, mut taint, mut reported) = (Instant::now(), settings.taint.as_deref(), None);
     let (mut compared, mut drift) = (started, find_drift(&settings).await);
+    let mut has_adopted = settings.containerd.configure || settings.snapshotter.is_none();
     loop {
+        if !has_adopted {
+            let containerd = settings.containerd.clone();
+            let adopted = host::enter(move || package::adopt_if_selected(&containerd)).await;
+            (has_adopted, drift) = (matches!(adopted, Ok(true)), adopted.err().map(|error| text::report(&*error)));
+        }
         if compared.elapsed() > DRIFT_INTERVAL {
             (compared, drift) = (Instant::now(), find_drift(&settings).await);
         }

@@ -17,7 +17,7 @@ use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
 use crate::document::Document;
 use crate::install::{NO_CHANGE, SNAPSHOTTER_UNIT};
-use crate::settings::Dump;
+use crate::settings::{Dump, Stage};
 use crate::{journal, service};
 
 /// The tarball's tree in the pod's image.
@@ -77,6 +77,17 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
     let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
     [vec!["install".into(), kubelet.into()], containerd.flags()].concat()
+}
+
+/// Adopts the node's layers if the operator has switched containerd to the snapshotter, and returns whether it has. Until then a node
+/// that discards layers starts no pod, not even a new installer.
+pub(super) fn adopt_if_selected(containerd: &Containerd) -> Result<bool> {
+    let is_selected = containerd.inspect().is_some_and(|(_, dump)| dump.stage() == Stage::Selected);
+    if is_selected {
+        let adopted = service::output(host::command(PROGRAM).arg("adopt").args(containerd.address()));
+        say!("{}", adopted.context("containerd's file names the snapshotter; has it been restarted?")?.trim_end());
+    }
+    Ok(is_selected)
 }
 
 /// Fails if something else has rewritten the files of containerd or kubelet.
