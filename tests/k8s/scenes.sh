@@ -271,7 +271,7 @@ running_hook() {
 # The uninstall outlasts the container of its hook.
 scene_data_disk() {
   uninstalled
-  on n3 'systemctl stop containerd; cp -a /var/lib/containerd /mnt/data
+  on n3 'systemctl stop containerd; mkdir -p /mnt; cp -a /var/lib/containerd /mnt/data
     sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
   chart; lazy elsewhere 4; once n3 "$registry/elsewhere:1-nydus"
   chart --set cache.nydusdQuota=1GiB
