@@ -143,6 +143,14 @@ fn many_objects_fetch_concurrently() {
 }
 
 #[test]
+fn waiting_for_the_node_window_causes_no_fallback() {
+    // A model of eight files at 200 Mbit/s, which takes 21.5 s: pieces wait for seconds until the node has room for them.
+    let crowd = Scenario::crowd(8);
+    let scenario = Scenario { objects: 8, pieces: 64, spread: 200_000, registry_rate: 25_000_000, ..crowd };
+    assert_limits(&scenario, seeds(2, 8), Limits { seconds: 22.5, messages: 6.0, stall: 2.0, ..CROWD });
+}
+
+#[test]
 fn full_window_keeps_fallback_timer() {
     // These seeds strand readers if a full window restarts the fallback timer of such pieces.
     for (name, seed) in [("partition", 4), ("lie: Busy", 18)] {

@@ -311,9 +311,11 @@ impl Download {
         }
     }
 
-    /// Waiting for the window is no lack of progress, unless peers have failed it for `long`.
+    /// Waiting for a window is no lack of progress, unless peers have failed it for `long`. A referral is no failure.
     pub(crate) fn wait_for_window(&mut self, long: Duration, now: Time) {
-        if self.attempts.backoff.is_empty() || now.since(self.progress.created) < long {
+        let Attempts { home_busy, backoff, .. } = &self.attempts;
+        let has_failed = *home_busy > 0 || backoff.values().any(|backoff| matches!(backoff, Backoff::Failed(_)));
+        if self.sources().is_empty() && (!has_failed || now.since(self.progress.created) < long) {
             self.progress.started = None;
         }
     }

@@ -62,7 +62,7 @@ impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
     pub(super) fn schedule(&mut self, object: Object) {
         let now = self.cx.now;
-        let mut is_full = None;
+        let (mut is_full, mut is_starved) = (None, false);
         for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
             let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
             let (urgency, hedges) = (download.urgency(), download.wants_hedge());
@@ -75,14 +75,18 @@ impl Scheduler {
                 let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window) + credit;
                 is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
             }
-            if !skips_window && is_full == Some(urgency) {
-                let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
-                self.downloads.update(at, |download| download.wait_for_window(long, now));
-            } else if !is_owed
+            let waits = !skips_window && is_full == Some(urgency);
+            if !(waits || is_owed || is_starved)
                 && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency)
                 && !self.overtakes(at)
             {
-                return self.downloads.starve(object, urgency);
+                is_starved = true;
+                self.downloads.starve(object, urgency);
+            }
+            // Pieces that peers wait for pass those that wait for the node's window.
+            if waits || (is_starved && !is_owed) {
+                let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
+                self.downloads.update(at, |download| download.wait_for_window(long, now));
             } else if let Some(plan) = self.plan(at) {
                 self.execute(plan, at, hedges);
             }
