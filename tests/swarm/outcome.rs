@@ -44,6 +44,8 @@ pub struct Outcome {
     pub events: BTreeMap<Incident, u64>,
     /// The longest time in microseconds that a reader made no progress.
     pub longest_stall: u64,
+    /// The same between two pieces of one blob.
+    pub longest_blob_stall: u64,
     /// Microseconds from the slowest node's start until it had its demand reads, if other objects are prefetched.
     pub urgent: u64,
     /// Invariant violations. Empty in a good run.

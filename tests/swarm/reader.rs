@@ -23,6 +23,8 @@ const READ_AHEAD: u32 = 32;
 pub struct BlobReader {
     /// The piece that it waits for.
     pub(crate) next: u32,
+    /// When it got the piece before that.
+    progress: Option<u64>,
     /// Its caller is authorized.
     granted: bool,
     /// Its readers in the scheduler.
@@ -176,6 +178,8 @@ impl World<'_> {
                 reader.next += 1;
                 self.outcome.longest_stall = self.outcome.longest_stall.max(now - node.progress);
                 node.progress = now;
+                let waited = reader.progress.replace(now).map_or(0, |before| now - before);
+                self.outcome.longest_blob_stall = self.outcome.longest_blob_stall.max(waited);
             }
             let (next, received) = (reader.next, &reader.received);
             let done: Vec<_> =

@@ -95,8 +95,7 @@ impl Scheduler {
 
     /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
     fn overtakes(&self, at: Place) -> bool {
-        let is_first = self.downloads.is_next(at) && self.downloads.fetching(at.object, Urgency::Demand) == 0;
-        is_first
+        self.downloads.is_next(at)
             && self.has_peers()
             && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
