@@ -76,10 +76,8 @@ impl Scheduler {
                 is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
             }
             let waits = !skips_window && is_full == Some(urgency);
-            if !(waits || is_owed || is_starved)
-                && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency)
-                && !self.overtakes(at)
-            {
+            let has_room = || self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) || self.overtakes(at);
+            if !(waits || is_owed || is_starved || has_room()) {
                 is_starved = true;
                 self.downloads.starve(object, urgency);
             }
