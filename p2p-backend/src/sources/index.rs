@@ -6,7 +6,7 @@
 //! | `files/HOST/PATH` | a file that its project's page links to. uv swaps only the prefix, and asks without the page |
 //! | `files/PROJECT@HOST/PATH` | the same for a file whose name does not tell its project |
 //!
-//! An index may list other files for an account than for nobody, so a caller's credential is always used.
+//! An index may list other files for an account than for anonymous callers, so a caller's credential is always used.
 
 mod html;
 mod name;

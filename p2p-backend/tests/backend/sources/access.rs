@@ -1,4 +1,4 @@
-//! Who gets what: tokens, lent accounts, the listener for pods, and paths.
+//! Access rights: tokens, lent accounts, the listener for pods, and paths.
 
 use nydus_test_support::sources::hub::TOKEN;
 use tempfile::NamedTempFile;

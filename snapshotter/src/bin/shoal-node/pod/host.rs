@@ -57,7 +57,7 @@ pub(super) fn unit_state(unit: &str) -> Result<String> {
     Ok(state)
 }
 
-/// Prints the end of a unit's log, which nobody sees with kubectl.
+/// Prints the end of a unit's log, which kubectl does not show.
 pub(super) fn print_log(unit: &str) {
     match command("journalctl").args(["--quiet", "--no-pager", "--output=cat", "--lines=12", "--unit", unit]).output() {
         Ok(output) => String::from_utf8_lossy(&output.stdout).lines().for_each(|line| say!("{unit}: {line}")),
