@@ -6,6 +6,7 @@
 pub(crate) mod attestations;
 pub(crate) mod auth_file;
 pub(crate) mod blob;
+mod buffers;
 mod data_dir;
 pub(crate) mod document;
 pub(crate) mod documents;
@@ -16,6 +17,7 @@ mod index;
 pub(crate) mod inflight;
 mod map;
 pub(crate) mod pieces;
+mod recent;
 pub(crate) mod store;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -8,6 +8,7 @@ pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
 mod outage;
+mod profile;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
@@ -125,7 +126,8 @@ impl Proxy {
         let (kind, outcome) = if request.method() == Method::CONNECT {
             ("other", self.tunnel(request).await)
         } else {
-            self.respond(&request.into_parts().0).await
+            let (request, body) = request.into_parts();
+            self.respond(&request, body).await
         };
         let mut answer = outcome.unwrap_or_else(|failure| {
             tracing::debug!(method = %asked.0, path = asked.1, status = %failure.status(), %failure, "refused");
@@ -138,7 +140,7 @@ impl Proxy {
         answer
     }
 
-    async fn respond(self: &Arc<Self>, request: &Parts) -> (&'static str, Result<Response, Failure>) {
+    async fn respond(self: &Arc<Self>, request: &Parts, body: Body) -> (&'static str, Result<Response, Failure>) {
         // In HTTP/2 every request has an authority, and it names this mirror.
         let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
@@ -149,11 +151,12 @@ impl Proxy {
                     Target::Ping => "ping",
                     Target::Blob { .. } => "blob",
                     Target::Manifest { .. } | Target::Tag { .. } => "manifest",
-                    Target::Other { .. } => "other",
+                    Target::Other { .. } | Target::Profile { .. } => "other",
                 };
                 let outcome = match self.requests.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        let answer = self.execute(&parsed, &request.headers, permit).await;
+                        let body = (request.method == Method::PUT).then_some(body);
+                        let answer = self.execute(&parsed, &request.headers, body, permit).await;
                         let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| apply_preconditions(&request.headers, answer))
                     }
@@ -188,6 +191,7 @@ impl Proxy {
         self: &Arc<Self>,
         parsed: &ParsedRequest,
         headers: &HeaderMap,
+        body: Option<Body>,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let caller = parsed.authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()));
@@ -209,19 +213,23 @@ impl Proxy {
                 hops: parsed.hops.clone(),
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
-                whole: kind == "blobs"
+                whole: matches!(parsed.target, Target::Blob { .. })
                     && !parsed.head
                     && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
                 urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
-            ContentRequest { context: Arc::new(context), head: parsed.head, mark }
+            ContentRequest { context: Arc::new(context), head: parsed.head, mark, daemon: parsed.daemon }
         };
         match &parsed.target {
             Target::Ping => self.forward(parsed, registry, "", "/v2/", headers, permit).await,
             Target::Other { repo, path } => self.forward(parsed, registry, repo, path, headers, permit).await,
             Target::Blob { repo, digest } => self.blob(&content(repo, digest, "blobs"), headers, permit).await,
             Target::Manifest { repo, digest } => self.manifest(&content(repo, digest, "manifests"), headers).await,
+            Target::Profile { repo, digest } => match body {
+                Some(body) => self.put_profile(&content(repo, digest, "blobs"), body).await,
+                None => self.profile(&content(repo, digest, "blobs")).await,
+            },
             Target::Tag { repo, tag } => self.tag(parsed, registry, repo, tag, caller, headers).await,
         }
     }

@@ -189,6 +189,7 @@ impl Driver {
         }
         self.spawn(self.clone().run_timers());
         self.spawn(self.clone().tend_store());
+        self.spawn(self.clone().follow_daemons());
     }
 
     fn node(&self) -> Option<&Node> {

@@ -2,7 +2,7 @@
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`control`, `input`, `private`, `space`, `text`), and may change in any release.
+//! requests, or are shared by all programs (`control`, `input`, `offload`, `private`, `space`, `text`, `uncached`), and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
@@ -18,6 +18,8 @@ pub mod input;
 pub mod localfs;
 pub mod memory;
 pub mod metrics;
+#[doc(hidden)]
+pub mod offload;
 pub mod overview;
 #[doc(hidden)]
 pub mod private;
@@ -27,6 +29,8 @@ pub mod route;
 pub mod space;
 #[doc(hidden)]
 pub mod text;
+#[doc(hidden)]
+pub mod uncached;
 
 pub use config::{BackendKind, Config};
 pub use credentials::Credential;

@@ -13,6 +13,7 @@ mod alternatives;
 mod eviction;
 mod health;
 mod priority;
+mod profile;
 mod renewal;
 mod rounds;
 mod source;

@@ -5,26 +5,33 @@
 //!
 //! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
 
+mod offload;
+mod reading;
+
 use std::collections::HashMap;
-use std::io::{self, IoSliceMut};
+use std::io::{self, Write as _};
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 use nydus_rafs::Digest;
-use nydus_registry::input;
+use nydus_registry::{input, uncached};
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
-use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
+use super::files::{BlobDir, BlobFiles, Stamp, is_small};
 use super::hash::WholeHash;
 use super::index::Summary;
-use super::lock;
+use super::{buffers, lock};
 use crate::cache::map::Map;
 use crate::cache::pieces::{Claim, PIECE, PieceSource, Sum, Table};
+use offload::Offload;
+pub(crate) use reading::Access;
+
+/// From this size on a blob bypasses the page cache, and may be offloaded.
+const LARGE: u64 = 32 << 20;
 
 /// A blob in the cache.
 #[derive(Debug)]
@@ -36,8 +43,8 @@ pub(crate) struct Blob {
     writing: RwLock<()>,
     /// Rises after pieces have become absent and before their blocks go.
     punches: AtomicU64,
-    /// When each piece was last read or written.
-    read_at: Box<[AtomicU64]>,
+    usage: Box<[Usage]>,
+    offload: Mutex<Offload>,
     /// The pieces that readers are about to read, by [`Hold`].
     holds: Mutex<HashMap<u64, Range<u64>>>,
     /// Held during a check of the whole, and until its consequences are drawn.
@@ -46,6 +53,19 @@ pub(crate) struct Blob {
     pub(crate) pins: AtomicUsize,
     /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has matched.
     pub(crate) registry_only: AtomicBool,
+    /// A caller that verifies nothing has read from it.
+    pub(crate) is_relied_on: AtomicBool,
+    /// Callers that hash all of it as they read.
+    pub(crate) hashers: AtomicUsize,
+}
+
+/// The use of one piece.
+#[derive(Debug)]
+struct Usage {
+    /// When it was last read or written.
+    read_at: AtomicU64,
+    /// How often it was read recently.
+    passes: AtomicU8,
 }
 
 /// Protects pieces from eviction until dropped.
@@ -107,13 +127,14 @@ impl Blob {
             return None;
         }
         let blob = Self::with(dir, digest, &map, Some(found.allocated), found.last_read);
-        let stored = blob.stored();
-        dir.cached.fetch_add(stored, Ordering::Relaxed);
+        blob.load_offload();
+        let stored = blob.on_disk();
+        dir.cached.fetch_add(blob.stored(), Ordering::Relaxed);
         dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
         // A crash has left blocks without a record.
         if found.allocated >= stored + PIECE / 2 + stored / 1024 {
             let absent: Vec<u64> = (0..blob.pieces()).filter(|piece| blob.ready(*piece).is_none()).collect();
-            if let Err(error) = blob.punch(&absent) {
+            if let Err(error) = blob.punch(&absent).and_then(|()| blob.free_blocks(&blob.offloaded())) {
                 tracing::debug!(blob = %digest, %error, "could not free the blocks of absent pieces");
             }
             blob.files.measure(stored);
@@ -136,11 +157,14 @@ impl Blob {
             files: BlobFiles::new(dir.clone(), digest, map.size, allocated, last_read),
             writing: RwLock::default(),
             punches: AtomicU64::new(0),
-            read_at: map.sums.iter().map(|_| AtomicU64::new(last_read)).collect(),
+            usage: map.sums.iter().map(|_| Usage { read_at: last_read.into(), passes: 0.into() }).collect(),
+            offload: Mutex::default(),
             holds: Mutex::default(),
             verifying: Mutex::default(),
             pins: AtomicUsize::new(0),
             registry_only: AtomicBool::new(false),
+            is_relied_on: AtomicBool::new(false),
+            hashers: AtomicUsize::new(0),
         }
     }
 
@@ -161,6 +185,15 @@ impl Blob {
     /// Whether it has no file but its data.
     pub(crate) fn is_small(&self) -> bool {
         is_small(self.digest, self.size())
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.size() >= LARGE
+    }
+
+    /// Returns the bytes of the ready pieces that its own file has.
+    fn on_disk(&self) -> u64 {
+        self.stored().saturating_sub(self.offloaded_bytes())
     }
 
     /// Whether its name states a hash of the whole.
@@ -185,78 +218,15 @@ impl Blob {
     /// Records a use of `piece`.
     pub(super) fn touch(&self, piece: u64) {
         let now = self.files.dir.now();
-        self.read_at.get(piece as usize).inspect(|read_at| read_at.store(now, Ordering::Relaxed));
+        self.usage.get(piece as usize).inspect(|usage| usage.read_at.store(now, Ordering::Relaxed));
         self.files.last_read.store(now, Ordering::Relaxed);
-    }
-
-    /// Like [`Blob::read`], but only from the page cache; never blocks. None does not imply that the piece is absent.
-    pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>) -> Option<Bytes> {
-        let punches = self.punches.load(Ordering::SeqCst);
-        let (_, true) = self.ready(piece)? else { return None };
-        let files = self.files.if_open()?;
-        let mut bytes = vec![0; usize::try_from(within.end - within.start).ok()?];
-        let read =
-            preadv2(&files.data, &mut [IoSliceMut::new(&mut bytes)], within.start, ReadWriteFlags::NOWAIT).ok()?;
-        // A page cache miss causes a short read.
-        (read == bytes.len() && self.punches.load(Ordering::SeqCst) == punches).then(|| bytes.into())
-    }
-
-    /// Reads `within` (offsets in the blob, inside `piece`) from the disk; blocks.
-    ///
-    /// None if the piece is absent, unreadable or corrupt. It is absent afterwards, unless only descriptors were lacking.
-    pub(crate) fn read(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
-        match self.read_checked(piece, &within, false)? {
-            Ok(Some(bytes)) => return Some(bytes),
-            Ok(None) => {
-                tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
-            }
-            Err(error) if lacks_descriptors(&error) => {
-                tracing::warn!(blob = %self.digest, %error, "could not open a cached blob; raise the limit of open files");
-                return None;
-            }
-            // The store reports deleted files, all at once.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                tracing::warn!(blob = %self.digest, piece, %error, "could not read a cached piece; it is fetched again");
-            }
-        }
-        self.drop_piece(piece);
-        None
-    }
-
-    /// Returns whether a piece can be read and matches its sum; none if it is absent. Blocks.
-    pub(super) fn is_sound(&self, piece: u64) -> io::Result<Option<bool>> {
-        match self.read_checked(piece, &self.extent(piece), true) {
-            Some(Err(error)) if lacks_descriptors(&error) => Err(error),
-            read => Ok(read.map(|read| matches!(read, Ok(Some(_))))),
-        }
-    }
-
-    /// None if the piece is absent, and no bytes if it does not match its sum, which is compared once or `again`.
-    fn read_checked(&self, piece: u64, within: &Range<u64>, again: bool) -> Option<io::Result<Option<Bytes>>> {
-        loop {
-            let punches = self.punches.load(Ordering::SeqCst);
-            let (sum, checked) = self.ready(piece).map(|(sum, checked)| (sum, checked && !again))?;
-            let range = if checked { within.clone() } else { self.extent(piece) };
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            let read = self.files.open(false).and_then(|files| files.data.read_exact_at(&mut bytes, range.start));
-            if self.punches.load(Ordering::SeqCst) != punches {
-                continue;
-            }
-            return Some(read.map(|()| {
-                if !checked {
-                    (*blake3::hash(&bytes).as_bytes() == sum).then(|| self.checked(piece, &sum))?;
-                }
-                let at = |offset: u64| (offset - range.start) as usize;
-                Some(Bytes::from(bytes).slice(at(within.start)..at(within.end)))
-            }));
-        }
     }
 
     /// Marks a ready piece absent; returns its source. Its blocks stay for the next copy.
     pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
         self.table.drop_piece(piece, || {
             self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+            lock(&self.offload).forget(piece);
             // A failed write is harmless: the stale sum is only compared with the data again.
             if let Err(error) = self.write_map(|map| Map::record(map, piece, None)) {
                 tracing::debug!(blob = %self.digest, piece, %error, "could not record a dropped piece");
@@ -284,19 +254,20 @@ impl Blob {
             return Err((claim, error));
         }
         also();
+        lock(&self.offload).forget(piece);
         self.touch(piece);
         self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
-        self.files.measure(self.stored() + self.length(piece));
+        self.files.measure(self.on_disk() + self.length(piece));
         claim.keep(sum, source);
         Ok(())
     }
 
-    /// Returns the ready pieces that no reader holds, and when each was last read.
+    /// Returns the pieces on the disk that no reader holds, and when each was last read.
     pub(super) fn evictable(&self) -> Vec<(u64, Stamp)> {
         let holds: Vec<Range<u64>> = lock(&self.holds).values().cloned().collect();
         let ready = self.inventory().0.into_iter().map(|(piece, _)| piece);
-        let free = ready.filter(|piece| !holds.iter().any(|hold| hold.contains(piece)));
-        free.map(|piece| (piece, self.read_at[piece as usize].load(Ordering::Relaxed))).collect()
+        let free = ready.filter(|piece| !self.is_offloaded(*piece) && !holds.iter().any(|hold| hold.contains(piece)));
+        free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed))).collect()
     }
 
     /// Frees the blocks of `pieces`, which are sorted, and returns their bytes; blocks. `gone` gets those that were ready.
@@ -313,7 +284,7 @@ impl Blob {
             tracing::debug!(blob = %self.digest, %error, "could not punch holes; evicting the whole blob");
             gone(&self.remove_all(true));
         }
-        self.files.measure(self.stored());
+        self.files.measure(self.on_disk());
         before.saturating_sub(self.files.allocated())
     }
 
@@ -324,10 +295,7 @@ impl Blob {
             pieces.iter().try_for_each(|piece| Map::record(map, *piece, None))?;
             map.sync_data()?;
         }
-        self.punches.fetch_add(1, Ordering::SeqCst);
-        pieces
-            .chunk_by(|piece, next| piece + 1 == *next)
-            .try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
+        self.free_blocks(pieces)
     }
 
     /// Drops all pieces and returns them; with `unlink`, also removes the files. Blocks.
@@ -338,7 +306,10 @@ impl Blob {
 
     fn remove_all(&self, unlink: bool) -> Vec<u64> {
         let mut pieces: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
-        let uncount = |piece| _ = self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+        let uncount = |piece| {
+            self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+            lock(&self.offload).forget(piece);
+        };
         pieces.retain(|piece| self.table.drop_piece(*piece, || uncount(*piece)).is_some());
         self.punches.fetch_add(1, Ordering::SeqCst);
         self.files.release(unlink);
@@ -350,9 +321,10 @@ impl Blob {
         let Some(mut hash) = WholeHash::new(self.digest, self.size()) else { return Verdict::NotNow };
         let Some(proving) = self.begin_proof() else { return Verdict::NotNow };
         let mut same = Some(self.pieces() > 0 || hash.update(&[]));
-        for piece in 0..self.pieces() {
+        let access = if self.is_large() { Access::Bulk } else { Access::Buffered };
+        for piece in (0..self.pieces()).filter(|_| !proving.has_matched) {
             // Through `read`, so that disk corruption is not blamed on the piece's source.
-            same = self.read(piece, self.extent(piece)).filter(|_| !stopped()).map(|bytes| hash.update(&bytes));
+            same = self.read(piece, self.extent(piece), access).filter(|_| !stopped()).map(|bytes| hash.update(&bytes));
             if same.is_none() {
                 break;
             }
@@ -383,10 +355,18 @@ impl Blob {
 
     fn store(&self, piece: u64, bytes: &[Bytes], sum: &Sum) -> io::Result<()> {
         let files = self.files.open(true)?;
-        let mut at = piece * PIECE;
-        for segment in bytes {
-            files.data.write_all_at(segment, at)?;
-            at += segment.len() as u64;
+        let whole = match bytes {
+            [whole] if !self.is_large() => whole.clone(),
+            // A segment would keep the whole buffer of its connection in memory.
+            segments => buffers::filled(segments.iter().map(Bytes::len).sum(), |mut whole| {
+                segments.iter().try_for_each(|segment| whole.write_all(segment))
+            })?,
+        };
+        if self.is_large() {
+            self.files.dir.recent.put(*sum, whole.clone(), self.files.dir.now());
+            uncached::write(&files.data, &whole, piece * PIECE)?;
+        } else {
+            files.data.write_all_at(&whole, piece * PIECE)?;
         }
         files.map.iter().try_for_each(|map| Map::record(map, piece, Some(sum)))
     }

@@ -4,6 +4,7 @@
 //!     blobs/<digest>.data       the blob, with holes; its modification time is that of the last read
 //!     blobs/<digest>.pieces     the piece map
 //!     blobs/<digest>.vouches    the attestations, in a cluster
+//!     blobs/<digest>.offload    the pieces that only nydusd's cache has
 //! ```
 //!
 //! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum, unless it has no check.
@@ -29,9 +30,10 @@ use nydus_scheduler::grid::Check;
 use super::lock;
 use super::map::Map;
 use super::pieces::PIECE;
+use super::recent::RecentPieces;
 
 /// The map comes first: a start removes data that has no map.
-const EXTENSIONS: [&str; 3] = ["pieces", "vouches", "data"];
+const EXTENSIONS: [&str; 4] = ["pieces", "vouches", "offload", "data"];
 /// Blobs with open files; at most a quarter of the process's descriptors.
 const MAX_OPEN: u64 = 1024;
 
@@ -67,6 +69,7 @@ pub(crate) struct BlobDir {
     pub(super) allocated: AtomicU64,
     /// Set when a file turns out to be deleted.
     pub(super) lost_files: AtomicBool,
+    pub(super) recent: RecentPieces,
     open: Mutex<HashMap<Digest, Arc<OpenFiles>>>,
     max_open: usize,
     epoch: (Instant, Stamp),
@@ -76,9 +79,9 @@ impl BlobDir {
     pub(super) fn new(path: PathBuf) -> Arc<Self> {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
         let max_open = (descriptors / 8).clamp(1, MAX_OPEN) as usize;
-        let (cached, allocated, lost_files, open) = Default::default();
+        let (cached, allocated, lost_files, recent, open) = Default::default();
         let epoch = (Instant::now(), stamp(SystemTime::now()));
-        Arc::new(Self { path, cached, allocated, lost_files, open, max_open, epoch })
+        Arc::new(Self { path, cached, allocated, lost_files, recent, open, max_open, epoch })
     }
 
     /// Returns the time, which never goes back while the process runs.

@@ -46,7 +46,7 @@ impl Index {
             }
             let parts = name.to_str().and_then(|name| name.split_once('.'));
             match parts.and_then(|(stem, extension)| Some((stem.parse().ok()?, extension))) {
-                Some((digest, extension @ ("data" | "pieces" | "vouches"))) => {
+                Some((digest, extension @ ("data" | "pieces" | "vouches" | "offload"))) => {
                     let summary = found.entry(digest).or_default();
                     summary.allocated += metadata.blocks() * 512;
                     if extension == "data" {

@@ -53,6 +53,7 @@ struct Flow {
     demands: Vec<Range<u64>>,
     end: Option<End>,
     is_from_registry: bool,
+    was_rewritten: bool,
 }
 
 #[derive(Debug)]
@@ -128,9 +129,16 @@ impl InflightPiece {
     /// Replaces all bytes, for a new source. Readers that are ahead wait until it catches up.
     pub(crate) fn restart(&self, prefix: &[Bytes]) {
         let mut flow = self.flow();
+        let keeps = |at: usize| prefix.get(at).is_some_and(|new| *new == flow.segments[at].1);
+        flow.was_rewritten |= !(0..flow.segments.len()).all(keeps);
         (flow.segments, flow.got, flow.sum) = Default::default();
         drop(flow);
         prefix.iter().for_each(|bytes| self.push(bytes.clone()));
+    }
+
+    /// Whether readers may have got bytes that were replaced.
+    pub(crate) fn was_rewritten(&self) -> bool {
+        self.flow().was_rewritten
     }
 
     /// Takes a peer's whole piece; false if it contradicts the bytes received so far.
@@ -138,8 +146,10 @@ impl InflightPiece {
         let agrees = |(at, bytes): &(u64, Bytes)| whole.get(*at as usize..).is_some_and(|rest| rest.starts_with(bytes));
         let fits = whole.len() as u64 == self.length && self.flow().segments.iter().all(agrees);
         if fits {
-            self.restart(std::slice::from_ref(whole));
-            self.set_sum(sum);
+            let mut flow = self.flow();
+            (flow.segments, flow.got, flow.sum) = (vec![(0, whole.clone())], self.length, Some(sum));
+            drop(flow);
+            self.changed.send_replace(());
         }
         fits
     }

@@ -50,6 +50,10 @@ struct State {
     proof: Proof,
     /// Incremented when a ready piece is dropped, which invalidates a running digest check.
     drops: u64,
+    /// Incremented whenever readers may have seen other bytes of a piece than it will have.
+    revision: u64,
+    /// The revision in which a reader has found that all bytes match the digest.
+    matched: Option<u64>,
 }
 
 impl State {
@@ -74,6 +78,8 @@ pub(crate) enum PieceLookup {
 #[must_use = "no other digest check can start until this one is ended"]
 pub(crate) struct Proving {
     drops: u64,
+    /// A reader has hashed these very bytes.
+    pub(crate) has_matched: bool,
 }
 
 #[derive(Debug)]
@@ -91,7 +97,7 @@ impl Table {
         };
         let (pieces, ready) = (sums.iter().map(piece).collect(), sums.iter().flatten().count());
         let proof = if sealed { Proof::Done } else { Proof::None };
-        Self { size, state: Mutex::new(State { pieces, ready, proof, drops: 0 }) }
+        Self { size, state: Mutex::new(State { pieces, ready, proof, drops: 0, revision: 0, matched: None }) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -191,6 +197,7 @@ impl Table {
         *place = Piece::Absent;
         state.ready -= 1;
         state.drops += 1;
+        state.revision += 1;
         if state.proof == Proof::Done {
             state.proof = Proof::None;
         }
@@ -219,6 +226,16 @@ impl Table {
         self.state().proof == Proof::Done
     }
 
+    pub(crate) fn revision(&self) -> u64 {
+        self.state().revision
+    }
+
+    /// Records that a reader that began in `revision` has found the digest to match, which spares the check its reads.
+    pub(crate) fn note_match(&self, revision: u64) {
+        let mut state = self.state();
+        state.matched = state.matched.max(Some(revision));
+    }
+
     /// Starts a digest check, unless none is needed or one is running.
     pub(crate) fn begin_proof(&self) -> Option<Proving> {
         let mut state = self.state();
@@ -226,7 +243,7 @@ impl Table {
             return None;
         }
         state.proof = Proof::Running;
-        Some(Proving { drops: state.drops })
+        Some(Proving { drops: state.drops, has_matched: state.matched == Some(state.revision) })
     }
 
     /// Ends a digest check. `same` is the result, `None` after a read error. Returns the bytes per source, or `None` if the
@@ -258,8 +275,10 @@ impl Table {
     }
 
     /// Releases a claimed piece.
-    fn settle(&self, piece: u64, now: Piece) {
+    fn settle(&self, piece: u64, now: Piece, inflight: &InflightPiece) {
+        let is_revised = inflight.was_rewritten() || (matches!(now, Piece::Absent) && inflight.got() > 0);
         let mut state = self.state();
+        state.revision += u64::from(is_revised);
         state.ready += usize::from(matches!(now, Piece::Ready { .. }));
         if let Some(place) = state.at(piece) {
             *place = now;
@@ -309,7 +328,7 @@ impl Claim {
     /// Ends at most once. Updates the table first, so that a woken waiter never sees the old state.
     fn end(&mut self, now: Piece, end: End) {
         if let Some(inflight) = self.inflight.take() {
-            self.table.settle(self.piece, now);
+            self.table.settle(self.piece, now, &inflight);
             inflight.end(end);
         }
     }

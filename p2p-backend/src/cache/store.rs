@@ -282,15 +282,15 @@ impl Pin {
         &self.blob
     }
 
-    /// Like [`Blob::read`], on a blocking thread if disk I/O is needed.
-    pub(crate) async fn bytes(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
-        self.touch(piece);
-        // Most reads hit the page cache, and a thread handoff costs as much as the copy.
-        if let Some(bytes) = self.read_cached(piece, &within) {
+    /// Like [`Blob::read`], on a blocking thread if I/O is needed. `is_long` if the caller reads much in sequence.
+    pub(crate) async fn bytes(&self, piece: u64, within: Range<u64>, is_long: bool) -> Option<Bytes> {
+        let access = self.begin_read(piece, within.start, is_long);
+        // Most reads are served from memory, and a thread handoff costs as much as the copy.
+        if let Some(bytes) = self.read_cached(piece, &within, access) {
             return Some(bytes);
         }
         let pin = self.clone();
-        tokio::task::spawn_blocking(move || pin.read(piece, within)).await.ok().flatten()
+        tokio::task::spawn_blocking(move || pin.read(piece, within, access)).await.ok().flatten()
     }
 }
 

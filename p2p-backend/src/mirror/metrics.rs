@@ -80,6 +80,7 @@ pub(crate) struct Metrics {
     pub(crate) uncached: Counter,
     pub(crate) incomplete: Gauge,
     pub(crate) disk_usage: Gauge,
+    pub(crate) offloaded: Gauge,
     pub(crate) checks: Family<CheckLabel, Counter>,
     pub(crate) members: Gauge,
     pub(crate) decisions: Family<IncidentLabel, Counter>,
@@ -127,6 +128,8 @@ impl Metrics {
             made.incomplete.clone(),
         );
         registry.register_with_unit("disk_usage", "Bytes of cached pieces", Unit::Bytes, made.disk_usage.clone());
+        let help = "Bytes of cached pieces that are read from nydusd's cache, and take no space here";
+        registry.register_with_unit("offloaded", help, Unit::Bytes, made.offloaded.clone());
         registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
         registry.register("swarm_members", "Ready members, this node included", made.members.clone());
         registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());

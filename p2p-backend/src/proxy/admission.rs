@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use nydus_registry::offload::Name;
 use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
@@ -32,6 +33,8 @@ pub(super) struct ContentRequest {
     pub(super) head: bool,
     /// Identifies the caller's credential, which outlives its tokens.
     pub(super) mark: Option<[u8; 32]>,
+    /// The caller, if it is this node's nydusd.
+    pub(super) daemon: Option<Name>,
 }
 
 impl Proxy {

@@ -121,6 +121,7 @@ impl Proxy {
     ) -> Result<Body, Failure> {
         let Some(pin) = self.driver.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
         let context = content.context.clone();
+        content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
         if self.prefetch && range.end - range.start < size && content.context.hops.is_empty() {
             self.fill(&pin, &context);
         }

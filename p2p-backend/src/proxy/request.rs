@@ -14,6 +14,7 @@ use nydus_scheduler::protocol::Urgency;
 use crate::mirror::config::canonical;
 use crate::origin::is_repo;
 use crate::transfer::upstream::{HOPS, REGISTRY};
+use nydus_registry::offload;
 use nydus_registry::registry::MARK;
 use nydus_registry::registry::head::PRIORITY;
 
@@ -36,6 +37,8 @@ pub(crate) enum Target {
     Manifest { repo: String, digest: Digest },
     /// A manifest named by a mutable tag.
     Tag { repo: String, tag: String },
+    /// The startup profile of a repository, with a blob that authorizes the caller.
+    Profile { repo: String, digest: Digest },
     /// Any other read from a repository: forwarded, never cached. The path begins with `/v2/`.
     Other {
         repo: String,
@@ -52,6 +55,7 @@ impl Target {
             Self::Blob { repo, .. }
             | Self::Manifest { repo, .. }
             | Self::Tag { repo, .. }
+            | Self::Profile { repo, .. }
             | Self::Other { repo, .. } => Some(repo),
         }
     }
@@ -73,6 +77,8 @@ pub(crate) struct ParsedRequest {
     pub(crate) no_peer: bool,
     /// Whether the caller verifies data against its own digests.
     pub(crate) verifies: bool,
+    /// The nydusd that offers its cache for offloading.
+    pub(crate) daemon: Option<offload::Name>,
     pub(crate) urgency: Urgency,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
@@ -106,6 +112,8 @@ pub(crate) enum Refused {
     /// The request has been here before.
     #[error("mirror loop: the request has already passed this mirror; remove the cycle from the [[mirror]] entries")]
     Loop,
+    #[error("the startup profile is incomplete, or larger than 1 MiB")]
+    Profile,
 }
 
 impl Refused {
@@ -113,7 +121,7 @@ impl Refused {
         match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Path(_) => StatusCode::NOT_FOUND,
-            Self::NoRegistry | Self::OutputPath => StatusCode::BAD_REQUEST,
+            Self::NoRegistry | Self::OutputPath | Self::Profile => StatusCode::BAD_REQUEST,
             // All known callers fall back to the registry on 502.
             Self::Registry(_) => StatusCode::BAD_GATEWAY,
             Self::Loop => StatusCode::LOOP_DETECTED,
@@ -134,15 +142,17 @@ pub(crate) struct RequestParser {
 
 impl RequestParser {
     pub(crate) fn read(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<ParsedRequest, Refused> {
+        let target = target(uri.path(), uri.query());
         let head = match *method {
             Method::GET => false,
+            Method::PUT if matches!(target, Some(Target::Profile { .. })) => false,
             Method::HEAD => true,
             _ => return Err(Refused::Method),
         };
         if headers.contains_key("x-dragonfly-output-path") {
             return Err(Refused::OutputPath);
         }
-        let target = target(uri.path(), uri.query()).ok_or_else(|| Refused::Path(uri.path().to_owned()))?;
+        let target = target.ok_or_else(|| Refused::Path(uri.path().to_owned()))?;
         let registry = self.registry(uri, headers)?;
         if registry.is_none() && target != Target::Ping {
             return Err(Refused::NoRegistry);
@@ -164,6 +174,7 @@ impl RequestParser {
             mark: secret(&MARK),
             no_peer: headers.contains_key(NO_PEER),
             verifies: headers.contains_key(VERIFIES),
+            daemon: headers.get(offload::HEADER).and_then(|name| name.to_str().ok()?.parse().ok()).map(offload::Name),
             // Dragonfly takes 0 for no priority.
             urgency: match headers.get(PRIORITY).map(HeaderValue::as_bytes) {
                 Some(b"1" | b"2" | b"3") => Urgency::Prefetch,
@@ -231,6 +242,7 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
             None if is_tag(last) => Some(Target::Tag { repo, tag: last.to_owned() }),
             None => is_foreign_digest(last).then(|| Target::Other { repo, path: path.to_owned() }),
         },
+        "profiles" => Some(Target::Profile { repo, digest: sha256(last)? }),
         "tags" if last == "list" => Some(Target::Other { repo, path: with_query(path, query) }),
         "referrers" if sha256(last).is_some() || is_foreign_digest(last) => {
             Some(Target::Other { repo, path: with_query(path, query) })

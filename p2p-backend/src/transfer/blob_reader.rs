@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_registry::uncached;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Urgency;
@@ -20,7 +22,7 @@ use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
-use super::verification::{Rejection, Verification};
+use super::verification::{Hasher, Rejection, Verification};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
@@ -29,6 +31,8 @@ use crate::mirror::metrics::SourceLabel;
 
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
+/// A request behind so many present pieces continues a stream.
+const STREAM: u64 = 8;
 /// Attempts per piece before the read fails.
 const MAX_ATTEMPTS: u32 = 8;
 /// Attempts after which a reader that needs proof no longer counts on a digest check.
@@ -57,6 +61,9 @@ pub(crate) struct BlobReader {
     /// Only the registry's bytes can be proof, because the cache cannot hold the blob for a digest check.
     direct: bool,
     verification: Verification,
+    hasher: Option<Hasher>,
+    /// Its range is long enough to bypass the page cache.
+    is_long: bool,
 }
 
 impl BlobReader {
@@ -68,6 +75,7 @@ impl BlobReader {
         range: Range<u64>,
         held: Held,
     ) -> Self {
+        pin.is_relied_on.fetch_or(!context.verifies, Ordering::SeqCst);
         driver.verify(&pin);
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
@@ -95,11 +103,20 @@ impl BlobReader {
             whole,
             direct,
             verification: Verification::None,
+            hasher: None,
+            is_long: end - at >= uncached::MIN_SIZE as u64,
         }
     }
 
     pub(crate) fn with(self, verification: Verification) -> Self {
-        Self { verification, ..self }
+        let hashes = matches!(verification, Verification::Stream(_)) && self.pin.is_large();
+        // A piece that it got before, and that was not stored, may be cached with other bytes.
+        let is_current = |(piece, held): (&u64, &PieceSubscription)| {
+            matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &held.piece))
+                || held.piece.is_stored()
+        };
+        let hasher = hashes.then(|| Hasher::new(&self.driver, &self.pin)).filter(|_| self.held.iter().all(is_current));
+        Self { hasher, verification, ..self }
     }
 
     /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long range.
@@ -182,6 +199,7 @@ impl BlobReader {
             }
             self.at += bytes.len() as u64;
             self.tries = 0;
+            self.hasher.take_if(|_| self.at == self.pin.size()).into_iter().for_each(Hasher::matched);
             return Ok(Some(bytes));
         }
         self.held.clear();
@@ -301,7 +319,7 @@ impl BlobReader {
     async fn read(&self, piece: u64) -> Option<Bytes> {
         let extent = self.pin.extent(piece);
         let within = self.at..extent.end.min(self.end).min(self.at + READ);
-        let bytes = self.pin.bytes(piece, within).await?;
+        let bytes = self.pin.bytes(piece, within, self.is_long).await?;
         self.driver.metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(bytes.len() as u64);
         Some(bytes)
     }
@@ -389,7 +407,13 @@ impl BlobReader {
 
     /// Starts to fetch an absent piece, with the following ones that are wanted whole, `most` in all.
     fn launch(&self, piece: u64, most: u64) -> Held {
-        let part = |piece| self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
+        // The next request of a stream wants the rest of the piece.
+        let is_stream = self.is_long
+            && piece >= STREAM
+            && self.pin.next_absent(piece - STREAM).is_none_or(|absent| absent >= piece);
+        let part = |piece| {
+            self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece)).filter(|_| !is_stream)
+        };
         if let Some(first) = part(piece) {
             return self.driver.launch(&self.pin, &self.context, piece..piece + 1, Some(first));
         }

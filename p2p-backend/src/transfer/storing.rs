@@ -1,6 +1,7 @@
 //! Complete pieces go to their readers and to the disk, and a complete blob is compared with its digest.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nydus_rafs::Digest;
@@ -106,8 +107,17 @@ impl Driver {
         }
     }
 
-    /// Compares a complete blob with its digest in the background, once.
+    /// Compares a complete blob with its digest in the background, once. For a large one that may be put off.
     pub(super) fn verify(self: &Arc<Self>, pin: &Pin) {
+        // nydusd verifies every chunk, and a caller that hashes all of it does the work of this check.
+        let is_only_for_nydusd = pin.has_daemon() && !pin.is_relied_on.load(Ordering::SeqCst);
+        let can_wait = is_only_for_nydusd || pin.hashers.load(Ordering::SeqCst) > 0;
+        if !(can_wait && pin.is_large() && !self.wants_proof()) {
+            self.verify_soon(pin);
+        }
+    }
+
+    pub(super) fn verify_soon(self: &Arc<Self>, pin: &Pin) {
         if pin.has_check() && pin.wants_proof() {
             let (own, pin) = (self.clone(), pin.clone());
             self.tasks.spawn_blocking(move || _ = own.verify_now(&pin));

@@ -31,6 +31,16 @@ impl Driver {
         }
     }
 
+    /// A task of its own, because it may wait for nydusd.
+    pub(super) async fn follow_daemons(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let own = self.clone();
+            // It fails only when the runtime shuts down.
+            drop(self.tasks.spawn_blocking(move || own.store.follow_daemons()).await);
+        }
+    }
+
     fn tend_once(&self, before: Condition) -> Condition {
         let condition = self.store.tend(before);
         self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());

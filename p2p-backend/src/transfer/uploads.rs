@@ -178,7 +178,7 @@ impl Driver {
             let mut bytes = match step {
                 Step::Bytes(bytes) => bytes,
                 Step::End(End::Stored) => {
-                    let bytes = pin.bytes(piece.into(), at..extent.end.min(at + self.limits.up.part(READ))).await;
+                    let bytes = pin.bytes(piece.into(), at..extent.end.min(at + self.limits.up.part(READ)), true).await;
                     bytes.or_else(|| {
                         self.feed(Event::Lost { object: Object(digest), piece });
                         None

@@ -63,6 +63,35 @@ impl Verification {
     }
 }
 
+/// A caller that hashes a whole blob. The cache puts its own check off until this is dropped, and then takes the caller's result.
+#[derive(Debug)]
+pub(super) struct Hasher {
+    driver: Arc<Driver>,
+    pin: Pin,
+    revision: u64,
+}
+
+impl Hasher {
+    /// Call it before the first byte is read.
+    pub(super) fn new(driver: &Arc<Driver>, pin: &Pin) -> Self {
+        pin.hashers.fetch_add(1, Ordering::SeqCst);
+        Self { driver: driver.clone(), pin: pin.clone(), revision: pin.revision() }
+    }
+
+    pub(super) fn matched(self) {
+        self.pin.note_match(self.revision);
+    }
+}
+
+impl Drop for Hasher {
+    fn drop(&mut self) {
+        self.pin.hashers.fetch_sub(1, Ordering::SeqCst);
+        if !self.driver.stop.is_cancelled() {
+            self.driver.verify_soon(&self.pin);
+        }
+    }
+}
+
 impl Driver {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
     pub(super) fn refute(self: &Arc<Self>, pin: &Pin) {
@@ -71,10 +100,11 @@ impl Driver {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => _ = entry.insert(done.clone()),
         }
-        self.spawn(async move {
+        // A stop does not cancel it, or the next start would serve the same bytes.
+        self.tasks.spawn(async move {
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
-                    being_stored.finished().await;
+                    own.stop.run_until_cancelled(being_stored.finished()).await;
                 }
             }
             let (driver, digest) = (own.clone(), pin.digest());

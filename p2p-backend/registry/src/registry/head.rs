@@ -23,6 +23,9 @@ pub const CONFIRM: &str = "x-shoal-confirm";
 /// Makes a mirror answer HEAD with the ranges on its disk, in a header of the same name ([`format_ranges`]).
 #[doc(hidden)]
 pub const CACHED: &str = "x-shoal-cached";
+/// Bytes of a startup profile that a mirror shares.
+#[doc(hidden)]
+pub const MAX_PROFILE: usize = 1 << 20;
 /// So many ranges fit the 8 KiB that proxies allow for a header.
 const MAX_RANGES: usize = 256;
 

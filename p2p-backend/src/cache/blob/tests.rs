@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use sha2::Digest as _;
 
+use super::Access::Buffered;
 use super::*;
 use crate::cache::index::Index;
 use crate::cache::inflight::{End, FetchGroup, Step};
@@ -78,18 +79,18 @@ fn is_ready(blob: &Blob, piece: u64) -> bool {
 #[test]
 fn cached_read_returns_only_verified_bytes() {
     let fixture = fixture();
-    assert_eq!(fixture.blob.read_cached(0, &(0..10)), None, "absent");
+    assert_eq!(fixture.blob.read_cached(0, &(0..10), Buffered), None, "absent");
     fixture.fill(0..2, PieceSource::Registry);
     // The pages may be evicted, or the file system may not support RWF_NOWAIT.
-    let cached = fixture.blob.read_cached(1, &(PIECE + 5..2 * PIECE));
+    let cached = fixture.blob.read_cached(1, &(PIECE + 5..2 * PIECE), Buffered);
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize + 5..2 * PIECE as usize]));
     let later = fixture.reopened().unwrap();
-    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10)), None, "not verified since the restart");
-    later.read(1, PIECE..PIECE + 10).unwrap();
-    let cached = later.read_cached(1, &(PIECE..PIECE + 10));
+    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10), Buffered), None, "not verified since the restart");
+    later.read(1, PIECE..PIECE + 10, Buffered).unwrap();
+    let cached = later.read_cached(1, &(PIECE..PIECE + 10), Buffered);
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize..PIECE as usize + 10]));
     later.drop_piece(1);
-    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10)), None, "dropped");
+    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10), Buffered), None, "dropped");
 }
 
 #[test]
@@ -143,7 +144,7 @@ async fn readers_stream_inflight_piece_then_disk() {
     claim.inflight().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
     fixture.blob.commit(claim, PieceSource::Registry, || {}).unwrap();
     assert!(matches!(subscriptions[0].after(10).await, Step::End(End::Stored)));
-    assert_eq!(fixture.blob.read(0, 100..200).unwrap(), content()[100..200]);
+    assert_eq!(fixture.blob.read(0, 100..200, Buffered).unwrap(), content()[100..200]);
 }
 
 #[tokio::test]
@@ -165,7 +166,10 @@ fn pieces_and_seal_survive_restart() {
     let again = fixture.reopened().unwrap();
     assert_eq!((0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(), [false, true, true, false]);
     assert_eq!(cached(&again), 2 * PIECE);
-    assert_eq!(again.read(2, 2 * PIECE + 5..2 * PIECE + 9).unwrap(), content()[2 * PIECE as usize + 5..][..4]);
+    assert_eq!(
+        again.read(2, 2 * PIECE + 5..2 * PIECE + 9, Buffered).unwrap(),
+        content()[2 * PIECE as usize + 5..][..4]
+    );
 
     fixture.fill(0..1, PieceSource::Registry);
     fixture.fill(3..4, PieceSource::Mirror(0));
@@ -187,7 +191,7 @@ fn flipped_byte_is_detected_on_first_use() {
     assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
     fixture.flip("data", PIECE + 777);
     let again = fixture.reopened().unwrap();
-    assert_eq!(again.read(1, PIECE..PIECE + 4), None, "even where the wanted bytes are good");
+    assert_eq!(again.read(1, PIECE..PIECE + 4, Buffered), None, "even where the wanted bytes are good");
     assert!(!is_ready(&again, 1) && is_ready(&again, 0));
     assert!(!again.proved(), "a blob that lost a piece is not proved");
     assert_eq!(cached(&again), SIZE - PIECE);
@@ -205,7 +209,7 @@ fn corrupt_map_never_yields_wrong_bytes() {
         for piece in 0..again.pieces() {
             let extent = again.extent(piece);
             let wanted = &content()[extent.start as usize..extent.end as usize];
-            assert!(again.read(piece, extent).is_none_or(|bytes| bytes == wanted));
+            assert!(again.read(piece, extent, Buffered).is_none_or(|bytes| bytes == wanted));
         }
     };
     for at in (0..good.len()).step_by(5) {
@@ -233,7 +237,7 @@ fn sums_without_data_are_rejected() {
     data.set_len(SIZE).unwrap();
     let again = fixture.reopened().unwrap();
     for piece in 0..again.pieces() {
-        assert_eq!(again.read(piece, again.extent(piece)), None);
+        assert_eq!(again.read(piece, again.extent(piece), Buffered), None);
     }
     assert_eq!(cached(&again), 0);
 }
@@ -289,7 +293,8 @@ fn concurrent_read_never_sees_a_hole() {
         for _ in 0..4 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    let read = blob.read_cached(3, &tail).into_iter().chain(blob.read(3, tail.clone()));
+                    let read =
+                        blob.read_cached(3, &tail, Buffered).into_iter().chain(blob.read(3, tail.clone(), Buffered));
                     read.for_each(|bytes| assert_eq!(bytes, content[tail.start as usize..]));
                 }
             });
@@ -337,7 +342,7 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
             }
             4 | 5 => {
                 let within = random.u64(extent.clone())..extent.end;
-                if let Some(bytes) = blob.read(piece, within.clone()) {
+                if let Some(bytes) = blob.read(piece, within.clone(), Buffered) {
                     assert!(*bytes == content[within.start as usize..within.end as usize], "wrong bytes of {piece}");
                 }
             }
@@ -381,4 +386,49 @@ fn concurrent_operations_keep_blob_consistent() {
         }
         assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)) || fixture.blob.proved());
     }
+}
+
+#[test]
+fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
+    use std::io::Write as _;
+
+    use nydus_registry::offload::{Listing, Name, Request};
+
+    let (dir, content) = (tempfile::tempdir().unwrap(), vec![7; 32 * PIECE as usize]);
+    let blob = Arc::new(Blob::create(&BlobDir::new(dir.path().to_owned()), digest(), content.len() as u64));
+    for claim in blob.claim(0..5, &FetchGroup::new([0; 32], true)).0 {
+        give(&blob, claim, PieceSource::Registry, &content);
+    }
+    let name = Name(fastrand::u64(..));
+    let listener = std::os::unix::net::UnixListener::bind_addr(&name.address().unwrap()).unwrap();
+    let listing = |version, pieces: Range<u64>, evicts| {
+        serde_json::to_vec(&Listing { version, pieces: Some(vec![pieces]), evicts }).unwrap()
+    };
+    let piece = |byte| vec![byte; PIECE as usize];
+    let answers = [listing(1, 0..4, true), listing(2, 0..4, false), piece(8), piece(7), listing(3, 0..3, false)];
+    let nydusd = std::thread::spawn(move || {
+        for answer in answers {
+            let mut stream = listener.accept().unwrap().0;
+            serde_json::from_reader::<_, Request>(&stream).unwrap();
+            stream.write_all(&answer).unwrap();
+        }
+    });
+    blob.note_daemon(name);
+    let mut minutes = 1..;
+    let mut follow = || blob.follow_daemon(blob.files.dir.now() + minutes.next().unwrap() * 60_000_000, |_| {});
+    let ready = || (0..5).filter(|piece| is_ready(&blob, *piece)).collect::<Vec<_>>();
+
+    follow();
+    assert!(blob.offloaded().is_empty(), "nydusd is short of room");
+    follow();
+    assert_eq!(blob.offloaded(), [0, 1, 2, 3]);
+    assert_eq!(blob.read(0, blob.extent(0), Buffered), None, "wrong bytes");
+    assert!(blob.read(1, blob.extent(1), Buffered).unwrap() == piece(7));
+    follow();
+    assert_eq!(ready(), [1, 2, 4], "nydusd has lost one");
+    nydusd.join().unwrap();
+    follow();
+    assert_eq!(ready(), [1, 2, 4], "it may be restarting");
+    (0..15).for_each(|_| follow());
+    assert_eq!(ready(), [4]);
 }

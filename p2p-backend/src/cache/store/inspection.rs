@@ -34,12 +34,13 @@ impl Store {
         Cache { path, limits: self.limits, disk, used: self.used(), blobs, sources: BTreeMap::new() }
     }
 
-    /// Returns the cached bytes of a blob. That is no read of it.
+    /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
     pub(crate) fn ranges(&self, digest: &Digest) -> Vec<Range<u64>> {
         let Some(pin) = self.held(digest) else {
             return self.index().asleep.get(digest).map(|blob| 0..blob.size).into_iter().collect();
         };
-        let pieces = pin.inventory().0;
+        let mut pieces = pin.inventory().0;
+        pieces.retain(|(piece, _)| !pin.is_offloaded(*piece));
         let runs = pieces.chunk_by(|piece, next| piece.0 + 1 == next.0);
         runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end).collect()
     }
@@ -48,7 +49,14 @@ impl Store {
     pub(crate) fn prune(&self, blobs: Option<&HashSet<Digest>>, to: u64) -> Pruned {
         let _alone = lock(&self.evicting);
         let selects = |digest: &Digest| blobs.is_none_or(|blobs| blobs.contains(digest));
-        let (freed, _) = self.evict(self.used(), Budget { soft: to, hard: to }, 0, selects);
+        let (mut freed, _) = self.evict(self.used(), Budget { soft: to, hard: to }, 0, selects);
+        // Offloaded pieces free only their records, so they go last.
+        let awake: Vec<_> = self.index().awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        for (digest, pieces) in awake.into_iter().map(|blob| (blob.digest(), blob.offloaded())) {
+            if !pieces.is_empty() && self.used() > to {
+                freed += self.evict_from(digest, pieces);
+            }
+        }
         let left = if self.used() > to { self.list() } else { Vec::new() };
         let kept = left.into_iter().filter(|(digest, ..)| selects(digest));
         let kept: BTreeMap<_, _> = kept.map(|(digest, ..)| (digest.to_string(), "it is being read".into())).collect();

@@ -190,7 +190,7 @@ impl Store {
     }
 
     /// Returns the freed bytes.
-    fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
+    pub(super) fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
         let note = |pieces: &[u64], bytes: u64| {
             self.metrics.evicted.inc_by(bytes);
             pieces.iter().for_each(|piece| lock(&self.evicted).insert(&digest, *piece));

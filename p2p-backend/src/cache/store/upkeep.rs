@@ -8,7 +8,7 @@ use nydus_rafs::Digest;
 use super::{Store, StoreError};
 use crate::cache::files::Stamp;
 use crate::cache::index::Index;
-use crate::cache::lock;
+use crate::cache::{buffers, lock};
 
 /// How long after its last read a blob's files are closed, and after which it may fall asleep.
 const IDLE: Stamp = 3_000_000;
@@ -44,6 +44,8 @@ impl Store {
         }
         let idle_since = self.dir.now().saturating_sub(IDLE);
         self.dir.close_older(idle_since);
+        self.dir.recent.drop_older(idle_since);
+        buffers::release_all();
         let removed = self.index().shrink(idle_since);
         removed.into_iter().for_each(|digest| self.notify(digest, Vec::new()));
         self.overhead.store(self.data_dir.overhead(), Ordering::Relaxed);
@@ -52,6 +54,16 @@ impl Store {
         }
         self.report();
         condition
+    }
+
+    /// Offloads quiet blobs to nydusd, and drops the pieces that it no longer has. Blocks.
+    pub(crate) fn follow_daemons(&self) {
+        let now = self.dir.now();
+        let blobs: Vec<_> = self.index().awake.values().filter(|blob| blob.is_large()).cloned().collect();
+        for blob in blobs.iter().filter(|_| self.is_locked()) {
+            blob.follow_daemon(now, |gone| self.notify(blob.digest(), gone.to_vec()));
+        }
+        self.metrics.offloaded.set(blobs.iter().map(|blob| blob.offloaded_bytes()).sum::<u64>().cast_signed());
     }
 
     /// Locks the directory, and at the first success loads its blobs.

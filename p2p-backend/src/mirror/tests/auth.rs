@@ -261,3 +261,24 @@ async fn configured_account_gets_tokens_others_get_challenge() {
     assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge), "theirs is relayed");
     assert_eq!(asked.lock().unwrap().len(), 1, "and no token is got in their name");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn profile_needs_the_right_to_read_its_repository() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = Origin::start().await;
+    let [private, open] =
+        ["private/x", "open/z"].map(|repo| origin.blob(repo, b"layer").replace("/blobs/", "/profiles/"));
+    origin.only("private/x", "Bearer good");
+    let node = Node::start(dir.path(), &origin, "").await;
+    let call = async |method: Method, path: &str, token: &str, body: &[u8]| {
+        let (status, _, body) = send(node.request(method, path).bearer_auth(token).body(body.to_vec())).await;
+        (status, body)
+    };
+    assert_eq!(call(Method::GET, &private, "good", b"").await, (200, Vec::new()));
+    assert_eq!(call(Method::PUT, &private, "good", b"chunks").await.0, 200);
+    assert_eq!(call(Method::PUT, &private, "bad", b"others").await.0, 401);
+    assert_eq!(call(Method::GET, &private, "bad", b"").await.0, 401);
+    assert_eq!(call(Method::GET, &open, "bad", b"").await, (200, Vec::new()), "the same blob in another repository");
+    assert!((400..500).contains(&call(Method::PUT, &private, "good", &vec![0; MIB + 1]).await.0));
+    assert_eq!(call(Method::GET, &private, "good", b"").await, (200, b"chunks".to_vec()));
+}

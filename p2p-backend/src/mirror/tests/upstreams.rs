@@ -90,6 +90,24 @@ async fn corrupt_mirror_fails_digest_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn large_blob_is_checked_when_a_caller_relies_on_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (origin, liar) = (Origin::start().await, Origin::start().await);
+    let content = random_bytes(33 * MIB, 65);
+    let path = origin.blob("open", &content);
+    liar.blob("open", &content);
+    liar.set(Mode::Corrupt);
+    let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
+    let as_nydusd = node.get(&path).header("X-Shoal-Verifies", "1").header("X-Shoal-Offload", "1");
+    assert!(send(as_nydusd).await.2 != content);
+    node.until("nydus_p2p_disk_usage_bytes", content.len() as u64).await;
+    drop(node.get(&path).header("Range", "bytes=0-9").send().await.unwrap().bytes().await);
+    node.until("nydus_p2p_refuted_blobs_total", 1).await;
+    assert!(node.whole(&path).await == content);
+    node.until("nydus_p2p_finished_blobs_total", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_peer_request_reads_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);

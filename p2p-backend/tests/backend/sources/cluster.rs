@@ -175,9 +175,10 @@ async fn lying_peer_spoils_no_file() {
         let commit = origins.hub.push("org/model", &files);
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
-        if liar.reported.load(Ordering::SeqCst) > 0 {
+        // A lie that arrives after the origin's bytes is discarded unread.
+        if liar.reported.load(Ordering::SeqCst) > 0 && node.metric("nydus_p2p_refuted_blobs_total") > 0 {
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }
     }
-    panic!("the liar was never asked");
+    panic!("no lie was accepted");
 }

@@ -1,0 +1,177 @@
+//! Frees the blocks of pieces that nydusd has in its cache byte for byte, and reads them from there.
+//!
+//! An offloaded piece stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
+//! nydusd no longer has it. `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use nydus_registry::offload::{Listing, Name, Request};
+use nydus_registry::{input, private};
+use serde::{Deserialize, Serialize};
+
+use super::Blob;
+use crate::cache::files::Stamp;
+use crate::cache::lock;
+use crate::cache::pieces::{PIECE, Sum};
+
+/// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
+const QUIET: Stamp = 20_000_000;
+/// Unanswered questions in a row after which nydusd counts as gone: more than a restart or a boot takes.
+const MAX_FAILURES: u32 = 15;
+
+const _: () = assert!(PIECE == nydus_registry::offload::PIECE);
+
+#[derive(Debug, Default)]
+pub(super) struct Offload {
+    saved: Saved,
+    /// The file is out of date.
+    is_dirty: bool,
+    /// That of the last listing, unless the blob has gained pieces since.
+    version: Option<u64>,
+    asked: Stamp,
+    failures: u32,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Saved {
+    daemon: Option<Name>,
+    pieces: BTreeSet<u64>,
+}
+
+impl Offload {
+    /// The piece has become absent, or has been written.
+    pub(super) fn forget(&mut self, piece: u64) {
+        self.is_dirty |= self.saved.pieces.remove(&piece);
+        self.version = None;
+    }
+}
+
+impl Blob {
+    /// Records that a nydusd reads the blob. One that holds pieces is not replaced.
+    pub(crate) fn note_daemon(&self, name: Name) {
+        let offload = &mut *lock(&self.offload);
+        if self.is_large() && offload.saved.pieces.is_empty() {
+            offload.is_dirty |= offload.saved.daemon.replace(name) != Some(name);
+        }
+    }
+
+    pub(crate) fn has_daemon(&self) -> bool {
+        lock(&self.offload).saved.daemon.is_some()
+    }
+
+    pub(in crate::cache) fn is_offloaded(&self, piece: u64) -> bool {
+        lock(&self.offload).saved.pieces.contains(&piece)
+    }
+
+    pub(in crate::cache) fn offloaded(&self) -> Vec<u64> {
+        lock(&self.offload).saved.pieces.iter().copied().collect()
+    }
+
+    pub(in crate::cache) fn offloaded_bytes(&self) -> u64 {
+        lock(&self.offload).saved.pieces.len() as u64 * PIECE
+    }
+
+    pub(super) fn load_offload(&self) {
+        let bytes = input::read(&self.files.dir.file(&self.digest, "offload"), input::MAX_STATE);
+        if let Some(mut saved) = bytes.ok().and_then(|bytes| postcard::from_bytes::<Saved>(&bytes).ok()) {
+            saved.pieces.retain(|piece| self.ready(*piece).is_some());
+            lock(&self.offload).saved = saved;
+        }
+    }
+
+    pub(super) fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
+        let daemon = lock(&self.offload).saved.daemon.ok_or(io::ErrorKind::NotFound)?;
+        let bytes = daemon.ask(&Request::Read { blob: self.digest.to_string(), piece, sum })?;
+        if bytes.len() as u64 == PIECE { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
+    /// Follows nydusd's cache if the blob is quiet at `now`. `gone` gets the pieces that became absent. Blocks.
+    pub(in crate::cache) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
+        let is_quiet = self.summary().last_read + QUIET <= now;
+        let mut offload = lock(&self.offload);
+        let due = offload.saved.daemon.filter(|_| is_quiet && offload.asked + QUIET <= now);
+        let request = Request::List { blob: self.digest.to_string(), unless_version: offload.version };
+        offload.asked = if due.is_some() { now } else { offload.asked };
+        drop(offload);
+        let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
+        let outcome = listing.map_or(Ok(()), |listing| self.apply(listing, gone));
+        if let Err(error) = outcome.and(self.save_offload()) {
+            tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
+        }
+    }
+
+    fn apply(&self, listing: io::Result<Listing>, gone: impl Fn(&[u64])) -> io::Result<()> {
+        let mut offload = lock(&self.offload);
+        offload.failures = if listing.is_ok() { 0 } else { offload.failures + 1 };
+        let Listing { version, pieces, evicts } = match listing {
+            Err(_) if offload.failures >= MAX_FAILURES => {
+                (offload.saved.daemon, offload.failures, offload.is_dirty) = (None, 0, true);
+                Listing { pieces: Some(Vec::new()), ..Listing::default() }
+            }
+            listing => listing?,
+        };
+        drop(offload);
+        let Some(pieces) = pieces else { return Ok(()) };
+        let lost: Vec<u64> = self.offloaded().into_iter().filter(|piece| !contains(&pieces, *piece)).collect();
+        if !lost.is_empty() {
+            self.evict(&lost, gone);
+        }
+        if !evicts {
+            self.offload_pieces(&pieces)?;
+        }
+        lock(&self.offload).version = Some(version);
+        Ok(())
+    }
+
+    fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {
+        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let mut new: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
+        new.retain(|piece| contains(listed, *piece) && self.length(*piece) == PIECE && !self.is_offloaded(*piece));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let mut offload = lock(&self.offload);
+        offload.saved.pieces.extend(&new);
+        offload.is_dirty = true;
+        drop(offload);
+        let freed = self.write_offload().and_then(|()| self.free_blocks(&new));
+        drop(alone);
+        self.files.measure(self.on_disk());
+        tracing::info!(blob = %self.digest, bytes = new.len() as u64 * PIECE, "pieces offloaded: nydusd's cache has them");
+        freed
+    }
+
+    fn save_offload(&self) -> io::Result<()> {
+        // The blob's files are not removed meanwhile.
+        let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        if self.is_empty() { Ok(()) } else { self.write_offload() }
+    }
+
+    fn write_offload(&self) -> io::Result<()> {
+        let mut offload = lock(&self.offload);
+        if !std::mem::take(&mut offload.is_dirty) {
+            return Ok(());
+        }
+        let bytes = postcard::to_allocvec(&offload.saved).expect("numbers can be encoded");
+        drop(offload);
+        let written = private::write(&self.files.dir.file(&self.digest, "offload"), bytes);
+        written.inspect_err(|_| lock(&self.offload).is_dirty = true)
+    }
+
+    /// Reads that overlap it are repeated.
+    pub(super) fn free_blocks(&self, pieces: &[u64]) -> io::Result<()> {
+        let files = self.files.open(false)?;
+        self.punches.fetch_add(1, Ordering::SeqCst);
+        let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
+        runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
+    }
+}
+
+fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
+    sorted.get(sorted.partition_point(|range| range.end <= piece)).is_some_and(|range| range.contains(&piece))
+}

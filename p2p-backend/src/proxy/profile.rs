@@ -1,0 +1,42 @@
+//! Keeps the startup profile of each repository as a document, for the nydusd of every node.
+//!
+//! A caller that may read a blob of the repository may read and replace it. The mirror does not look inside: nydusd treats it as a hint.
+
+use std::sync::Arc;
+
+use axum::body::{Body, to_bytes};
+use axum::response::Response;
+use nydus_rafs::Digest;
+use nydus_registry::registry::head::MAX_PROFILE;
+
+use super::Proxy;
+use super::admission::ContentRequest;
+use super::failure::Failure;
+use super::request::Refused;
+use crate::cache::document::{Document, Head, seconds_since_1970};
+
+impl Proxy {
+    /// Answers with the newest profile that the cluster has, or with an empty body.
+    pub(super) async fn profile(self: &Arc<Self>, blob: &ContentRequest) -> Result<Response, Failure> {
+        let key = key_of(blob);
+        let lookup = async { Ok(tokio::join!(self.driver.document(key), self.driver.document_of_peers(key))) };
+        let (_, (own, theirs)) = tokio::try_join!(self.admit(blob, None), lookup)?;
+        let newest = theirs.into_iter().chain(own).max_by_key(|document| document.head.fetched);
+        let body = newest.map(|document| document.body).filter(|body| body.len() <= MAX_PROFILE);
+        Ok(Response::new(body.unwrap_or_default().into()))
+    }
+
+    pub(super) async fn put_profile(self: &Arc<Self>, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
+        self.admit(blob, None).await?;
+        let body = tokio::time::timeout(self.stall, to_bytes(body, MAX_PROFILE)).await;
+        let body = body.ok().and_then(Result::ok).ok_or(Refused::Profile)?;
+        // Public among the members, which may read every cached piece too.
+        let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
+        self.driver.keep_document(key_of(blob), &Document { head, body, ..Document::default() }, None).await;
+        Ok(Response::new(Body::empty()))
+    }
+}
+
+fn key_of(blob: &ContentRequest) -> Digest {
+    Digest(blake3::derive_key("shoal documents: a startup profile", blob.context.access.origin.as_bytes()))
+}
