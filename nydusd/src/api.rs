@@ -4,6 +4,7 @@ pub mod address;
 #[doc(hidden)]
 pub mod cache;
 pub mod client;
+pub mod erofs;
 #[doc(hidden)]
 pub mod failures;
 pub mod types;

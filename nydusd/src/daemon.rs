@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use nydus_registry::http::Pools;
@@ -29,6 +29,7 @@ use crate::reader::Store;
 
 mod cache;
 mod mounts;
+mod offload;
 mod reopen;
 mod sweeper;
 mod takeover;
@@ -154,6 +155,8 @@ struct Inner {
     takeover_socket: Mutex<Option<PathBuf>>,
     /// Notified when the session starts.
     session_started: Notify,
+    /// Starts to serve the mirror.
+    offloading: Once,
     ending: CancellationToken,
 }
 
@@ -185,6 +188,7 @@ impl Daemon {
             link: OnceLock::new(),
             takeover_socket: Mutex::default(),
             session_started: Notify::new(),
+            offloading: Once::new(),
             ending: CancellationToken::new(),
         });
         sweeper::start(Arc::downgrade(&inner));

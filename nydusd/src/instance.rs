@@ -8,17 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Instant, SystemTime};
 
-use nydus_rafs::blob::section::SectionError;
-use nydus_rafs::{BlobId, Bootstrap, ChunkTable, FormatError, Ino, Stat, Tree, write};
+use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
-use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
+use nydus_registry::{Credential, CredentialSource, Route, RouteOptions};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::{CacheDir, CacheError};
-use crate::config::{Config, ConfigError, Extensions};
+use crate::cache::CacheDir;
+use crate::config::{Config, Extensions};
 use crate::events::EventLog;
 use crate::fetch::{Counters, blocking};
 use crate::metrics::FsCounters;
@@ -26,6 +25,8 @@ use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{BlobReader, Options, Store};
 
 use bootstrap::BootstrapFile;
+use completion::UseTimer;
+pub use error::InstanceError;
 pub(crate) use loaded::Loaded;
 use residency::{Residency, Usage};
 pub(crate) use saved::{Progress, SavedSpec};
@@ -33,67 +34,15 @@ pub(crate) use summary::Summary;
 
 mod attributes;
 mod bootstrap;
+mod completion;
+mod erofs;
+mod error;
 mod loaded;
 mod paths;
 mod residency;
 mod saved;
 mod summary;
 mod timer;
-
-/// A failed mount. The messages begin like upstream's, which tools may match.
-#[derive(Debug, thiserror::Error)]
-pub enum InstanceError {
-    /// The configuration is not usable.
-    #[error("RAFS failed to handle request, Failed to load config: {0}")]
-    Config(#[from] ConfigError),
-    /// The bootstrap cannot be read.
-    #[error("RAFS failed to handle request, Failed to fill superBlock: {source} ({})", path.display())]
-    ReadBootstrap {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The file is too large for a bootstrap.
-    #[error("RAFS failed to handle request, Failed to fill superBlock: {} is {size} bytes long", path.display())]
-    TooLarge {
-        /// The file.
-        path: PathBuf,
-        /// Its size.
-        size: u64,
-    },
-    /// The bootstrap is invalid.
-    #[error("RAFS failed to handle request, Failed to fill superBlock: {source} ({})", path.display())]
-    Bootstrap {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: FormatError,
-    },
-    /// The blob does not hold a bootstrap.
-    #[error("RAFS failed to handle request, Failed to fill superBlock: {source} ({})", path.display())]
-    Inlined {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: Box<SectionError>,
-    },
-    /// The bootstrap takes its blob's id from the file name, which is not a valid id.
-    #[error("RAFS failed to handle request, Failed to fill superBlock: {} does not name a blob", path.display())]
-    Unnamed {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The cache cannot be used.
-    #[error("RAFS failed to handle request, Failed to configure device: {0}")]
-    Store(#[from] CacheError),
-    /// The backend cannot be used.
-    #[error("RAFS failed to handle request, Failed to configure device: {0}")]
-    Backend(Box<SourceError>),
-    /// A path to prefetch is not absolute.
-    #[error("RAFS failed to handle request, prefetch file path `{0}` is not absolute")]
-    PrefetchPath(String),
-}
 
 /// The description of a mount.
 #[derive(Debug, Clone)]
@@ -127,6 +76,8 @@ pub struct Instance {
     saved_progress: Mutex<Progress>,
     /// Whether this process has begun to record the profile.
     records: AtomicBool,
+    use_timer: Mutex<UseTimer>,
+    erofs_lock: tokio::sync::Mutex<()>,
     /// Keeps the image loaded once a reference into it was handed out.
     pinned: OnceLock<Arc<Loaded>>,
     /// These two are computed on first use.
@@ -194,6 +145,8 @@ impl Instance {
             progress: Mutex::default(),
             saved_progress: Mutex::default(),
             records: AtomicBool::new(false),
+            use_timer: Mutex::default(),
+            erofs_lock: tokio::sync::Mutex::default(),
             pinned: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             saved_spec: OnceLock::new(),
@@ -239,7 +192,7 @@ impl Instance {
     pub(crate) fn sweep(&self, now: Instant) -> bool {
         let fetched = self.store.counters().prefetch_bytes.get();
         let usage = Usage { containers: self.containers(), fetched, is_dedicated: self.is_root() };
-        self.residency.sweep(self.mountpoint(), usage, now)
+        self.residency.sweep(self.mountpoint(), usage, now, |loaded| self.note_completeness(loaded))
     }
 
     fn is_root(&self) -> bool {

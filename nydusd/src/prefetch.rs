@@ -5,11 +5,13 @@
 //! | [`stages`] | the mount | the profile and the prefetch table through [`startup`], then the rest through [`bulk`] |
 //! | [`related`] | the first read of a file | libraries and modules that the file will load |
 //! | [`readahead`] | a miss | the following chunks of the blob |
+//! | [`completion`] | long use | all that is missing |
 //!
 //! They coordinate through the [`Forecast`]. The [`Recorder`] writes the profile for the next start.
 
 pub(crate) mod bulk;
 mod bulk_list;
+pub(crate) mod completion;
 mod file_list;
 pub(crate) mod forecast;
 mod image;
@@ -36,8 +38,10 @@ use forecast::Forecast;
 pub(crate) use image::{BlobRange, Image};
 pub(crate) use metrics::History;
 pub use metrics::PrefetchMetrics;
+use profile::shared::SharedProfile;
 use readahead::{Miss, ReadAhead};
 use recorder::Recorder;
+use related::Access;
 pub(crate) use stages::Scope;
 
 /// All prefetch policy for one image. The reader reports to it, and it calls the image's fetchers.
@@ -49,7 +53,7 @@ pub(crate) struct Prefetcher {
     amplify: u64,
     pub(crate) forecast: Arc<Forecast>,
     pub(crate) recorder: Arc<Recorder>,
-    opened: OnceLock<mpsc::Sender<Ino>>,
+    opened: OnceLock<mpsc::Sender<Access>>,
 }
 
 impl Prefetcher {
@@ -72,7 +76,8 @@ impl Prefetcher {
         if let Some(profiles) = image.profiles() {
             // The first read may come before the task runs.
             self.recorder.begin();
-            runtime.spawn(self.recorder.clone().record_into(profiles, image.route.place(), unmounted));
+            let (repository, shared) = (image.route.place(), SharedProfile::of(image));
+            runtime.spawn(self.recorder.clone().record_into(profiles, repository, shared, unmounted));
         }
     }
 
@@ -92,9 +97,18 @@ impl Prefetcher {
 
     /// Called for a read at offset 0 of a file: the kernel does not report opens.
     pub(crate) fn on_open(&self, file: Ino) {
+        self.report(Access::Opened(file));
+    }
+
+    /// Called before a read waits for the bytes of a file at `offset`.
+    pub(crate) fn on_wait(&self, file: Ino, offset: u64) {
+        self.report(Access::Missed(file, offset));
+    }
+
+    fn report(&self, access: Access) {
         // The channel is full or closed once the limits of related files are reached.
         if let Some(slot) = self.opened.get().and_then(|opened| opened.try_reserve().ok()) {
-            slot.send(file);
+            slot.send(access);
         }
     }
 

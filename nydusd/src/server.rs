@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::address::Address;
 use crate::api::cache::{CacheChange, Prune, Verify};
+use crate::api::erofs::ErofsRequest;
 use crate::api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use crate::daemon::{Daemon, DaemonError, Ending};
 use crate::fuse::namespace::TreeError;
@@ -169,6 +170,7 @@ enum Call {
     ChangeCache(CacheChange),
     PruneCache(Prune),
     VerifyCache(Verify),
+    MountErofs(ErofsRequest),
 }
 
 impl Call {
@@ -217,6 +219,7 @@ impl Call {
             "/api/v1/cache" if put => Ok(Self::ChangeCache(parse_body(body)?)),
             "/api/v1/cache/prune" if *method == Method::POST => Ok(Self::PruneCache(parse_body(body)?)),
             "/api/v1/cache/verify" if *method == Method::POST => Ok(Self::VerifyCache(parse_body(body)?)),
+            "/api/v1/erofs" if *method == Method::POST => Ok(Self::MountErofs(parse_body(body)?)),
             "/api/v2/blobs" if put && !body.is_empty() => Ok(Self::PutBlob),
             "/api/v2/blobs" if *method == Method::DELETE => without_body(Self::DeleteBlob),
             "/api/v1/daemon"
@@ -242,6 +245,7 @@ impl Call {
             | "/api/v1/cache"
             | "/api/v1/cache/prune"
             | "/api/v1/cache/verify"
+            | "/api/v1/erofs"
             | "/api/v2/blobs" => Err(bad_request()),
             _ => Err(ApiError::new(StatusCode::NOT_FOUND, "NoRoute")),
         }
@@ -398,6 +402,9 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         }
         Call::PruneCache(prune) => on_cache(move || daemon.prune_cache(&prune)).await,
         Call::VerifyCache(verify) => on_cache(move || daemon.verify_cache(&verify)).await,
+        Call::MountErofs(request) => {
+            Reply::json(&daemon.mount_erofs(request).await.map_err(|error| ApiError::mount(&error))?)
+        }
         Call::PutBlob | Call::DeleteBlob => {
             Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "BlobObjects(DaemonAbnormal(Unsupported))"))
         }

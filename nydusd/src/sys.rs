@@ -3,6 +3,7 @@
 #![expect(unsafe_code, reason = "this module is where the unsafe code lives")]
 
 pub(crate) mod allocator;
+pub(crate) mod erofs;
 pub(crate) mod idmap;
 pub(crate) mod mount;
 pub(crate) mod own_mount;

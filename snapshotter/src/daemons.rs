@@ -30,6 +30,7 @@ use crate::status::SnapshotError;
 
 pub mod bootstrap;
 mod cache;
+mod erofs;
 mod error;
 pub(crate) mod failures;
 mod instance;
@@ -129,6 +130,7 @@ struct Inner {
     tried_credentials: sources::TriedCredentials,
     repositories: Arc<Repositories>,
     tls_probe: TlsProbe,
+    erofs: erofs::ErofsMounts,
     /// Signals that a daemon may have to be told something about its cache.
     unreported: watch::Sender<()>,
     closing: CancellationToken,
@@ -236,6 +238,7 @@ impl Daemons {
             tried_credentials: sources::TriedCredentials::default(),
             repositories,
             tls_probe,
+            erofs: erofs::ErofsMounts::default(),
             unreported: watch::Sender::default(),
             closing: CancellationToken::new(),
         };
@@ -279,6 +282,7 @@ impl Daemons {
 
     /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
     pub async fn release(&self, image: u64) {
+        self.inner.sweep_erofs().await;
         if let Err(error) = self.inner.unmount(image).await {
             tracing::warn!(image, %error, "cannot unmount unused image");
         }
@@ -333,6 +337,11 @@ impl Daemons {
     /// Stops monitoring. Daemons keep running, unless they have no image or `end_on_close` is set.
     pub async fn close(&self) {
         self.inner.closing.cancel();
+        if self.inner.settings.end_on_close
+            && let Err(error) = self.inner.blocking(|inner| inner.unmount_erofs(|_| Ok(None))).await
+        {
+            tracing::warn!(error = error.full_text(), "cannot unmount EROFS mounts");
+        }
         let daemons: Vec<_> = {
             let daemons = self.inner.daemons.lock().expect("not poisoned");
             daemons.values().cloned().collect()

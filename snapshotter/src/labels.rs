@@ -29,6 +29,8 @@ pub const NYDUS_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 pub const TOC_DIGEST: &str = "containerd.io/snapshot/stargz/toc.digest";
 /// The snapshot holds a bootstrap built from a TOC. Only the snapshotter sets this label; it is removed from requests.
 pub const STARGZ_LAYER: &str = "containerd.io/snapshot/stargz";
+/// Overrides `complete_after` for the image of a bootstrap layer: seconds, or `never`.
+pub(crate) const COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
 /// Requests the overlay option `volatile`.
 pub const VOLATILE: &str = "containerd.io/snapshot/overlay.volatile";
 /// The UID mapping of a user namespace, `inner:outer:size`.

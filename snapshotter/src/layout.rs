@@ -5,6 +5,8 @@
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
+//!       snapshots/<id>/erofs                   marks a container that is on EROFS
+//!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
 //!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
@@ -112,6 +114,16 @@ impl Layout {
     /// The mountpoint of a bootstrap snapshot's image.
     pub fn rafs(&self, id: u64) -> PathBuf {
         self.mounts().join(id.to_string())
+    }
+
+    /// The directory of EROFS mounts.
+    pub(crate) fn erofs(&self) -> PathBuf {
+        self.root.join("erofs")
+    }
+
+    /// Exists while a snapshot has had no other lower file system than EROFS.
+    pub(crate) fn erofs_mark(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("erofs")
     }
 
     /// The ID-mapped directory of a mounted image; `None` if the mapping has more ranges than fit in a file name.

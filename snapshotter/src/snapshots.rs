@@ -8,13 +8,13 @@ mod directories;
 pub mod estargz;
 pub mod filter;
 mod imports;
+mod lower;
 pub mod mounts;
 pub mod overlay;
 pub mod plan;
 mod walks;
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
@@ -141,13 +141,14 @@ impl Snapshots {
             }
             Plan::Index { .. } => unreachable!("only a layer with a table is indexed"),
             Plan::Unpack(chain) => (chain, None),
-            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer).await?)),
+            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer, true).await?)),
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             let owner = inner.root_owner(&layer, &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
                 let made = inner.make_directories(id, kind == Kind::Active, owner);
+                let made = made.and_then(|()| inner.mark_lower(id, lower.as_ref()));
                 let made = made.and_then(|()| inner.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");
@@ -176,11 +177,15 @@ impl Snapshots {
         let (chain, served) = match plan {
             Plan::Supply { .. } | Plan::Index { .. } => unreachable!("only a new snapshot is supplied"),
             Plan::Unpack(chain) => (chain, None),
-            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer).await?)),
+            Plan::Serve { chain, image } => {
+                let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
+                (chain, Some(self.serve(image, &ancestors, &layer, was_on_erofs).await?))
+            }
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             inner.restore_directories(&record, &layer, &chain, served)?;
+            inner.mark_lower(record.id, lower.as_ref())?;
             inner.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
@@ -209,13 +214,6 @@ impl Snapshots {
                 None
             }
         }
-    }
-
-    async fn serve(&self, image: u64, ancestors: &[Record], layer: &Layer) -> Result<(Owner, Lower)> {
-        let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
-        let owner = self.inner.daemons.serve(record).await?;
-        let covered = ancestors[0].id != image;
-        Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref(), covered).await?))
     }
 
     /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
@@ -453,23 +451,6 @@ impl Inner {
             id_map: layer.id_map.as_ref(),
         };
         mounts::on(subject, &chain.local, image, &self.layout, self.overlay)
-    }
-
-    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
-    /// topmost local layer, or else of the image.
-    fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
-        if let Some(map) = &layer.id_map {
-            return Ok(Some((map.root_user, map.root_group)));
-        }
-        let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else { return Ok(served) };
-        match fs::metadata(&below) {
-            Ok(found) => Ok(Some((found.uid(), found.gid()))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotError::Image(format!(
-                "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
-                below.display()
-            ))),
-            Err(error) => Err(SnapshotError::io("inspecting", &below)(error)),
-        }
     }
 
     fn walk(&self, id: u64) -> Result<Usage> {

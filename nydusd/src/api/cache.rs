@@ -39,6 +39,8 @@ pub struct DirectoryReport {
     pub blobs: BTreeMap<String, BlobReport>,
     /// The mounted images, by mountpoint.
     pub images: BTreeMap<String, ImageReport>,
+    /// Whether the cache has all chunks of each mounted image, by mountpoint.
+    pub complete: BTreeMap<String, bool>,
 }
 
 /// The files of one blob.
@@ -71,6 +73,8 @@ pub struct CacheChange {
     pub limits: Option<Limits>,
     /// The number of containers, by mountpoint. Other images keep theirs, and unknown mountpoints are ignored.
     pub containers: BTreeMap<String, u32>,
+    /// Replaces `complete_after` of these mountpoints, for this process only.
+    pub complete_after: BTreeMap<String, Option<u32>>,
 }
 
 /// The body of `POST /api/v1/cache/prune`. The daemon prunes its own files, and those that no daemon has open.

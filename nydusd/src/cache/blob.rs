@@ -22,6 +22,7 @@ use super::file::{CacheFile, MODIFIED, Written};
 use super::layout::{BLOCK, Layout, same_bytes};
 use super::ranges;
 use super::state::{ChunkState, Slot, millis};
+use super::unread::Unread;
 pub(crate) use removal::Verified;
 
 /// The least time between two attempts of writers to open a cache file.
@@ -54,6 +55,17 @@ pub(super) struct Conflict;
 pub(crate) enum Stored {
     File,
     Memory,
+}
+
+/// How a chunk is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fill {
+    /// Through the page cache.
+    Buffered,
+    /// Past the page cache, and kept in memory for a reader that is close behind.
+    Streamed,
+    /// Past the page cache.
+    Background,
 }
 
 impl BlobCache {
@@ -105,7 +117,7 @@ impl BlobCache {
     }
 
     /// Runs `work` on the layouts, while no chunk is written and no image is added.
-    fn exclusively<T>(&self, work: impl FnOnce(&[Arc<Layout>]) -> T) -> T {
+    pub(super) fn exclusively<T>(&self, work: impl FnOnce(&[Arc<Layout>]) -> T) -> T {
         let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
         let (_locked, layouts) = self.lock_layouts();
         work(&layouts)
@@ -197,11 +209,14 @@ impl BlobCache {
     }
 
     /// Publishes a chunk to its waiters and stores it.
-    pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_>) -> (Bytes, Stored) {
+    pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_>, fill: Fill) -> (Bytes, Stored) {
         debug_assert!(std::ptr::eq(claim.chunk(), verified.chunk()));
         let (checked, bytes) = (verified.is_checked(), Bytes::from(verified.into_bytes()));
         self.shared.history.note_fetch(&self.blob, &claim.chunk().plain);
-        let stored = self.store(claim, &bytes, checked);
+        if fill == Fill::Streamed {
+            self.unread().put(claim.slot(), bytes.clone());
+        }
+        let stored = self.store(claim, &bytes, checked, fill != Fill::Buffered);
         if stored == Stored::Memory {
             self.shared.history.uncached.add(bytes.len() as u64);
         }
@@ -210,11 +225,11 @@ impl BlobCache {
 
     pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
         let Some((bytes, checked)) = self.shared.memory.get(self.key(claim.chunk())) else { return Err(claim) };
-        self.store(claim, &bytes, checked);
+        self.store(claim, &bytes, checked, false);
         Ok(bytes)
     }
 
-    fn store(&self, claim: Claim, bytes: &Bytes, checked: bool) -> Stored {
+    fn store(&self, claim: Claim, bytes: &Bytes, checked: bool, is_bulk: bool) -> Stored {
         claim.publish(bytes.clone());
         let plain = &claim.chunk().plain;
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
@@ -223,15 +238,19 @@ impl BlobCache {
             self.reopen();
             let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
             let Some(file) = self.file() else { break };
-            match file.write(claim.chunk(), bytes, checked) {
+            match file.write(claim.chunk(), bytes, checked, is_bulk) {
                 Ok(Written::Yes) => {
-                    self.touch([claim.slot()]);
+                    self.touch([&**claim.slot()]);
                     claim.commit();
                     return Stored::File;
                 }
                 Ok(Written::Modified) => {
                     drop(commit_lock);
                     self.invalidate(MODIFIED);
+                }
+                Ok(Written::Exported) => {
+                    drop(commit_lock);
+                    self.abandon(&file);
                 }
                 Err(error) => {
                     self.shared.memory.warn_throttled(&self.blob, &error);
@@ -245,6 +264,10 @@ impl BlobCache {
         self.shared.memory.put(self.key(claim.chunk()), (bytes.clone(), checked));
         drop(claim);
         Stored::Memory
+    }
+
+    pub(super) fn unread(&self) -> &Unread {
+        &self.shared.unread
     }
 
     pub(super) fn is_in_memory(&self, chunk: &Chunk) -> bool {

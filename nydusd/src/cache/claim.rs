@@ -160,7 +160,7 @@ impl Claim {
         self.layout.chunk(self.at)
     }
 
-    pub(super) fn slot(&self) -> &Slot {
+    pub(super) fn slot(&self) -> &Arc<Slot> {
         self.layout.slot(self.at)
     }
 

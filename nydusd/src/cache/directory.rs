@@ -14,9 +14,10 @@ use super::blob::BlobCache;
 use super::eviction::{Checks, Images};
 use super::file::{self, CacheFile};
 use super::history::History;
-use super::inventory::Entry;
+use super::inventory::{Entry, allocated};
 use super::memory::MemoryFallback;
 use super::room::Room;
+use super::unread::Unread;
 use super::usage::Usage;
 use super::view::CachedBlob;
 use super::{evictor, layout, memory};
@@ -55,6 +56,7 @@ pub(super) struct Shared {
     pub(super) path: Option<PathBuf>,
     pub(super) verify: bool,
     pub(super) memory: MemoryFallback,
+    pub(super) unread: Unread,
     pub(super) room: Room,
     pub(super) history: History,
 }
@@ -142,6 +144,16 @@ impl CacheDir {
     /// Returns the bytes that prefetch of whole images may add.
     pub(crate) fn spare_room(&self) -> u64 {
         self.shared.room.spare()
+    }
+
+    /// Returns the bytes that fit without any eviction.
+    pub(crate) fn free_room(&self) -> u64 {
+        self.shared.room.free()
+    }
+
+    /// Returns the allocated bytes of a blob's data file, also if it is closed.
+    pub(crate) fn allocated(&self, blob: &BlobId) -> u64 {
+        self.path().and_then(|dir| file::data_path(dir, blob, 0).metadata().ok()).map_or(0, |file| allocated(&file))
     }
 
     pub(crate) fn history(&self) -> &History {

@@ -1,7 +1,7 @@
 //! Chooses what to evict, and evicts it.
 //!
 //! The order is: data of images without containers, then the least recently read. Among the oldest, up to twice as much as is needed,
-//! what the mirror holds goes first. Data in use goes only if its source has just been seen to serve the blob.
+//! what the mirror holds goes first. Chunks that only completed an image count as the oldest. Data in use goes only if its source has just been seen to serve the blob.
 //!
 //! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched last: the first ones
 //! are those of a start.
@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 
 use super::blob::BlobCache;
 use super::directory::CacheDir;
-use super::file;
 use super::inventory::{Entry, Inventory};
 use super::layout::{BLOCK, Layout};
 use super::peers::Peer;
-use super::state::ChunkState;
+use super::state::{ChunkState, Event};
+use super::{export, file};
 
 /// How long the result of a check of a source counts.
 const CHECK_TTL: Duration = Duration::from_secs(5);
@@ -68,6 +68,8 @@ pub(super) struct Holding {
     /// `None` if no mounted image has the blob.
     blob: Option<BlobId>,
     pub(super) in_use: bool,
+    /// An EROFS mount reads it.
+    pub(super) is_exported: bool,
     pub(super) open: Option<Arc<BlobCache>>,
 }
 
@@ -105,7 +107,9 @@ impl Holdings {
             // No image has a numbered copy that is not open.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
             let (blob, in_use) = (mounted.map(|(id, _)| id.clone()), mounted.is_some_and(|(_, in_use)| *in_use));
-            (!is_foreign).then_some(Holding { name, entry, blob, in_use: in_use && !is_stray, open })
+            let is_exported = dir.path().is_some_and(|dir| export::is_exported_at(&dir.join(&name)));
+            let in_use = is_exported || (in_use && !is_stray);
+            (!is_foreign).then_some(Holding { name, entry, blob, in_use, is_exported, open })
         };
         Self(inventory.entries.into_iter().filter_map(holding).collect())
     }
@@ -118,7 +122,8 @@ impl Holdings {
     /// Returns the candidates of some files, by rank.
     pub(super) fn candidates(&self, filter: impl Fn(&Holding) -> bool) -> Vec<Candidate> {
         let mut candidates = Vec::new();
-        for (index, holding) in self.0.iter().enumerate().filter(|(_, holding)| filter(holding)) {
+        for (index, holding) in self.0.iter().enumerate().filter(|(_, holding)| filter(holding) && !holding.is_exported)
+        {
             holding.list(index, &mut candidates);
         }
         candidates.sort_by_key(|candidate| candidate.rank);
@@ -250,7 +255,12 @@ impl Holding {
                     let bytes = chunk.plain.end.next_multiple_of(BLOCK) - chunk.plain.start.next_multiple_of(BLOCK);
                     listed += bytes;
                     if slot.is_evictable() {
-                        push(slot.last_read().unwrap_or(opened), bytes, Some((layout.clone(), at)));
+                        let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
+                        push(
+                            if is_unread { 0 } else { slot.last_read().unwrap_or(opened) },
+                            bytes,
+                            Some((layout.clone(), at)),
+                        );
                     }
                 }
             }

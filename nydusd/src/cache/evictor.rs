@@ -103,6 +103,7 @@ impl Evictor {
     }
 
     fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
+        dir.shared.unread.expire();
         let deleted = dir.open_files().into_values().filter(|cache| cache.release_if_deleted()).count();
         if deleted > 0 {
             tracing::warn!(dir = %self.path.display(), files = deleted, "cache files were deleted; their chunks are fetched again");

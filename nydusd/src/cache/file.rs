@@ -3,7 +3,8 @@
 //! *Shared directories.* Upstream runs one daemon per image on one directory, so ownership is per blob: the holder of the flock on the data
 //! file writes it. A second process, or an image with a conflicting chunk table, takes the first free one of `<blob id>.blob.data.1`, `.2`
 //! and so on. A killed process and its forked children hold their locks for a moment, so the first lock is waited for; otherwise a
-//! restarted daemon would fetch everything again.
+//! restarted daemon would fetch everything again. A numbered copy is marked with its daemon's command line, so that successors of
+//! daemons that were killed together do not swap files.
 //!
 //! A file of another program is never truncated, because that program may still serve from it. Its bytes are used only if they match a
 //! digest.
@@ -12,6 +13,7 @@
 //! time. The time after this process's last write is compared before each write and after each read, and a difference invalidates the file.
 //! A foreign write between a writer's check and the end of its write goes unnoticed.
 
+use std::ffi::OsString;
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Range;
@@ -21,17 +23,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError as Contended};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
+use nix::unistd::{Whence, lseek};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
-use nydus_registry::private;
+use nydus_registry::{private, uncached};
+use xattr::FileExt as _;
 
 use super::chunk_map::{ChunkMap, Record};
+use super::export::is_exported;
 use super::inventory::allocated;
 use super::layout::MAX_PLAIN;
 use super::state::millis;
 
 /// Copies of one blob in a directory. Further users read through memory.
 const MAX_COPIES: u32 = 16;
+const OWNER_ATTRIBUTE: &str = "user.shoal.owner";
 /// The logged reason for an invalidation after a foreign write.
 pub(super) const MODIFIED: &str = "another program changed it";
 /// Longer ids leave no room for the extension, and are hashed.
@@ -65,6 +72,8 @@ pub(super) enum Written {
     Yes,
     /// Another program has modified the file, so earlier chunks may be lost.
     Modified,
+    /// The kernel reads other bytes at this place.
+    Exported,
 }
 
 pub(super) const DATA: &str = ".blob.data";
@@ -147,11 +156,21 @@ pub(super) fn locked() -> io::Error {
     io::Error::new(io::ErrorKind::WouldBlock, "another process has it open")
 }
 
+/// Identifies this daemon and its successors.
+fn owner() -> [u8; 32] {
+    let arguments: Vec<_> = std::env::args_os().skip(1).map(OsString::into_encoded_bytes).collect();
+    Algorithm::Blake3.digest(&arguments.join(&0)).0
+}
+
 impl CacheFile {
-    /// Opens the first unlocked copy, waiting up to `lock_wait` for copy 0. `None` if all are locked.
+    /// Opens the copy of a predecessor, or else the first unlocked one, waiting up to `lock_wait` for copy 0. `None` if all are locked.
     pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, lock_wait: Duration) -> io::Result<Option<Self>> {
         let began = Instant::now();
-        for n in 0..MAX_COPIES {
+        let is_inherited = |n: &u32| {
+            xattr::get(data_path(dir, blob, *n), OWNER_ATTRIBUTE)
+                .is_ok_and(|found| found.is_some_and(|it| it == owner()))
+        };
+        for n in (1..MAX_COPIES).filter(is_inherited).chain(0..MAX_COPIES) {
             let path = data_path(dir, blob, n);
             let mut locked = lock(&path, true)?;
             while locked.is_none() && n == 0 && began.elapsed() < lock_wait {
@@ -159,6 +178,11 @@ impl CacheFile {
                 locked = lock(&path, true)?;
             }
             if let Some(data) = locked {
+                if n > 0
+                    && let Err(error) = data.set_xattr(OWNER_ATTRIBUTE, &owner())
+                {
+                    tracing::debug!(path = %path.display(), %error, "cannot mark a separate cache file");
+                }
                 return Self::new(data, path, n == 0, blob, plain_size).map(Some);
             }
         }
@@ -214,14 +238,18 @@ impl CacheFile {
     }
 
     /// Writes the plain bytes of a chunk and records it.
-    pub(super) fn write(&self, chunk: &Chunk, bytes: &[u8], verified: bool) -> io::Result<Written> {
+    pub(super) fn write(&self, chunk: &Chunk, bytes: &[u8], verified: bool, is_bulk: bool) -> io::Result<Written> {
         // The kernel serializes writers too.
         let mut mtime = self.mtime();
         // A write beyond a truncation would turn the lost bytes into a hole, so the size is checked before and after.
         if self.is_modified(&mtime)? {
             return Ok(Written::Modified);
         }
-        let written = self.data.write_all_at(bytes, chunk.plain.start);
+        if self.is_exported() && self.would_overwrite(&chunk.plain, bytes)? {
+            return Ok(Written::Exported);
+        }
+        let write = if is_bulk { uncached::write } else { File::write_all_at };
+        let written = write(&self.data, bytes, chunk.plain.start);
         let after = self.data.metadata()?;
         *mtime = after.modified()?;
         drop(mtime);
@@ -231,6 +259,35 @@ impl CacheFile {
         }
         self.record(chunk, verified);
         Ok(Written::Yes)
+    }
+
+    pub(super) fn is_exported(&self) -> bool {
+        is_exported(&self.data, None)
+    }
+
+    /// Returns whether the file has other data than `bytes` at `plain`.
+    fn would_overwrite(&self, plain: &Range<u64>, bytes: &[u8]) -> io::Result<bool> {
+        match lseek(&self.data, plain.start.cast_signed(), Whence::SeekData) {
+            Ok(data) if data.cast_unsigned() < plain.end => {}
+            Ok(_) | Err(Errno::ENXIO) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        }
+        let mut present = vec![0; bytes.len()];
+        self.read(&mut present, plain.start).map(|()| present != bytes)
+    }
+
+    /// Extends the file to `size` bytes, unless another program has modified it.
+    pub(super) fn grow(&self, size: u64) -> io::Result<()> {
+        let mut mtime = self.mtime();
+        if self.is_modified(&mtime)? {
+            return Err(io::Error::other(MODIFIED));
+        }
+        if self.len()? < size {
+            self.data.set_len(size)?;
+            self.unsealed.store(true, Ordering::Release);
+            *mtime = self.data.metadata()?.modified()?;
+        }
+        Ok(())
     }
 
     /// Frees whole blocks, whose records must be erased.
@@ -344,8 +401,17 @@ impl CacheFile {
         Ok(())
     }
 
+    /// A large read bypasses the page cache: FUSE keeps its bytes.
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.data.read_exact_at(buf, offset)
+        if buf.len() < uncached::MIN_SIZE {
+            self.data.read_exact_at(buf, offset)
+        } else {
+            self.read_uncached(buf, offset)
+        }
+    }
+
+    pub(super) fn read_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        uncached::read(&self.data, buf, offset)
     }
 
     /// Syncs the files, so that the next process need not verify them.
@@ -361,15 +427,22 @@ impl CacheFile {
 
     /// Deletes a numbered copy, because upstream's cleanup does not know such names.
     pub(super) fn discard_copy(&self) {
+        if !self.first {
+            self.unlink();
+        }
+    }
+
+    /// Deletes the files; descriptors keep working.
+    pub(super) fn unlink(&self) {
         // The lock protects the name only if it still refers to this file.
-        if self.first || self.is_deleted() {
+        if self.is_deleted() {
             return;
         }
         for path in [map_path(&self.path), self.path.clone()] {
             if let Err(error) = std::fs::remove_file(&path)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(path = %path.display(), %error, "cannot delete separate cache file");
+                tracing::warn!(path = %path.display(), %error, "cannot delete cache file");
             }
         }
     }

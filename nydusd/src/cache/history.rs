@@ -50,6 +50,10 @@ impl History {
         }
     }
 
+    pub(crate) fn has_evicted(&self, blob: &BlobId) -> bool {
+        self.ranges().get(blob).is_some_and(|evicted| !evicted.is_empty())
+    }
+
     pub(super) fn retain(&self, is_mounted: impl Fn(&BlobId) -> bool) {
         self.ranges().retain(|blob, _| is_mounted(blob));
     }

@@ -46,6 +46,9 @@ impl CacheDir {
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
         let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);
+        let exported = holdings.0.iter().filter(|it| it.is_exported && filter(&it.entry.stem, it.in_use));
+        let why = "an EROFS mount reads it, until a minute after the image's last container is removed";
+        outcome.kept.extend(exported.map(|holding| (holding.entry.stem.clone(), why.to_owned())));
         if outcome.freed >= bytes {
             outcome.kept.clear();
         }

@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
+use nydus_registry::uncached;
 
 use super::blob::BlobCache;
 use super::layout::{BLOCK, Layout};
@@ -37,17 +38,27 @@ impl<'b> Pin<'b> {
 
     /// Fills `buf` from the cache file if all chunks are ready and none has a read-ahead mark; returns whether it did.
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> bool {
-        let none = ChunkBytes::new();
-        self.layout.slots()[self.chunks()].iter().all(|slot| slot.is_ready_unmarked())
-            && self.layout.outside(&self.plain).is_none()
-            && self.copy(buf, &none).is_ok()
-            && self.is_valid()
-            && self.zeroed_chunks(buf, &none).is_empty()
+        let is_ready = self.layout.slots()[self.chunks()].iter().all(|slot| slot.is_ready_unmarked());
+        if !is_ready || self.layout.outside(&self.plain).is_some() {
+            return false;
+        }
+        let unread = self.unread();
+        self.copy(buf, &unread).is_ok() && self.is_valid() && self.zeroed_chunks(buf, &unread).is_empty()
+    }
+
+    /// Returns the chunks that are still in memory, and counts this read of them.
+    fn unread(&self) -> ChunkBytes {
+        let take = |at| {
+            let part = self.part_of(at);
+            Some((at, self.cache.unread().take(self.layout.slot(at), part.end - part.start)?))
+        };
+        self.chunks().filter_map(take).collect()
     }
 
     /// Fills `buf` from `fetched` and from chunks that were seen ready. Returns `false` if the cache file failed; the affected chunks are
     /// then no longer ready.
     pub(crate) fn read(&self, buf: &mut [u8], fetched: &ChunkBytes) -> bool {
+        let fetched: &ChunkBytes = &self.unread().into_iter().chain(fetched.clone()).collect();
         let (failed, error) = match self.copy(buf, fetched) {
             Ok(()) if fetched.len() == self.chunks.len() => return true,
             Ok(()) if !self.is_valid() => return false,
@@ -77,9 +88,19 @@ impl<'b> Pin<'b> {
             !fetched.contains_key(at)
                 && chunk.digest.is_some()
                 && has_zero_block(&buf[self.in_buffer(&part)], part.start)
-                && self.cache.read_verified(chunk).is_none()
+                && !self.matches_digest(*at)
         };
         self.chunks().filter(is_zeroed).collect()
+    }
+
+    fn matches_digest(&self, at: usize) -> bool {
+        let Some(bytes) = self.cache.read_verified(self.layout.chunk(at)) else { return false };
+        // Each further read of the chunk would take all of it from the disk again.
+        let part = self.part_of(at);
+        if bytes.len() >= uncached::MIN_SIZE && part.end < self.layout.chunk(at).plain.end {
+            self.cache.unread().put(self.layout.slot(at), bytes);
+        }
+        true
     }
 
     /// Bytes between chunks read as zeros, regardless of the file. The error names the position of the unreadable chunk.

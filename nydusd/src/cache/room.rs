@@ -152,13 +152,22 @@ impl Room {
 
     /// Returns the bytes that fit without evicting data in use, and 0 below `keep_free`.
     pub(super) fn spare(&self) -> u64 {
+        self.beside(|state| state.in_use)
+    }
+
+    /// The same without evicting anything.
+    pub(super) fn free(&self) -> u64 {
+        self.beside(|state| state.used)
+    }
+
+    fn beside(&self, kept: fn(&State) -> u64) -> u64 {
         let state = self.state();
         let Some(limits) = state.limits else { return u64::MAX };
         if state.is_stuck || state.disk.is_below(limits.keep_free) {
             return 0;
         }
         let soft = limits.budget(state.disk, state.used).soft;
-        soft.saturating_sub(state.in_use + 3 * portion(limits, state.disk, soft))
+        soft.saturating_sub(kept(&state) + 3 * portion(limits, state.disk, soft))
     }
 
     /// Makes the evictor measure again.

@@ -38,9 +38,11 @@ pub(crate) enum ChunkState {
     Ready = 3,
 }
 
-/// Flags for metrics, set since the chunk was opened.
+/// Flags for metrics and eviction, set since the chunk was opened.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
+    /// Fetched only to complete its image.
+    Completed = 0x08,
     Prefetched = 0x10,
     /// Fetched by a reader's own request.
     Demanded = 0x20,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nydus_rafs::{Chunk, Verified};
 
-use super::blob::{BlobCache, Stored};
+use super::blob::{BlobCache, Fill, Stored};
 use super::claim::{Claim, ClaimResult, DemandSignal};
 use super::file::{self, CacheFile};
 use super::layout::Layout;
@@ -99,8 +99,8 @@ impl CachedBlob {
     }
 
     /// Answers the claim's waiters and stores the chunk. Blocks.
-    pub(crate) fn insert(&self, claim: Claim, verified: Verified<'_>) -> (Bytes, Stored) {
-        self.cache.insert(claim, verified)
+    pub(crate) fn insert(&self, claim: Claim, verified: Verified<'_>, fill: Fill) -> (Bytes, Stored) {
+        self.cache.insert(claim, verified, fill)
     }
 
     /// Completes a claim from the memory fallback, and retries the write: the disk may have recovered.

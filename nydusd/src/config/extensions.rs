@@ -16,6 +16,10 @@ pub struct Extensions {
     pub startup_prefetch: bool,
     /// Whether inode numbers fit 32 bits, for programs without large-file support. Containers then run without `xino`.
     pub small_inode_numbers: bool,
+    /// The seconds of use after which the image is fetched whole.
+    pub complete_after: Option<u32>,
+    /// Whether the snapshotter gives containers of complete images an EROFS mount.
+    pub erofs: bool,
     /// The limits of the cache directory; `None` if the document names none.
     #[doc(hidden)]
     #[serde(skip)]
@@ -24,7 +28,13 @@ pub struct Extensions {
 
 impl Default for Extensions {
     fn default() -> Self {
-        Self { startup_prefetch: true, small_inode_numbers: false, cache_limits: None }
+        Self {
+            startup_prefetch: true,
+            small_inode_numbers: false,
+            complete_after: None,
+            erofs: false,
+            cache_limits: None,
+        }
     }
 }
 
@@ -39,6 +49,8 @@ impl Extensions {
         Self {
             startup_prefetch: table["startup_prefetch"] != false,
             small_inode_numbers: table["small_inode_numbers"] == true,
+            complete_after: table["complete_after"].as_u64().and_then(|seconds| seconds.try_into().ok()),
+            erofs: table["erofs"] == true,
             // `resolve` has reported an error.
             cache_limits: cache_limits(document).ok().flatten(),
         }

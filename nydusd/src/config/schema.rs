@@ -24,6 +24,8 @@ pub(super) struct V1 {
     pub(super) read_deadline: Option<u64>,
     pub(super) startup_prefetch: Option<bool>,
     pub(super) small_inode_numbers: Option<bool>,
+    pub(super) complete_after: Option<u32>,
+    pub(super) erofs: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
     pub(super) warmup: Option<Value>,
     pub(super) id_mapping: Option<Value>,
@@ -150,6 +152,8 @@ pub(super) struct V2Rafs {
     #[serde(default)]
     pub(super) startup_prefetch: Option<bool>,
     pub(super) small_inode_numbers: Option<bool>,
+    pub(super) complete_after: Option<u32>,
+    pub(super) erofs: Option<bool>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -228,6 +232,8 @@ impl From<V1> for V2 {
                 read_deadline: v1.read_deadline,
                 startup_prefetch: v1.startup_prefetch,
                 small_inode_numbers: v1.small_inode_numbers,
+                complete_after: v1.complete_after,
+                erofs: v1.erofs,
             }),
             overlay: None,
         }

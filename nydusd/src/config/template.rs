@@ -152,6 +152,12 @@ impl Template {
         super::Extensions::of(&self.document)
     }
 
+    /// Sets `complete_after`; `None` keeps the image lazy.
+    pub fn set_complete_after(&mut self, seconds: Option<u32>) {
+        let path: &[&str] = if self.dialect == Dialect::V1 { &[] } else { &["rafs"] };
+        table_mut(&mut self.document, path).insert("complete_after".to_owned(), json!(seconds));
+    }
+
     /// Sets `prefetch_all` if `fs_prefetch` exists without it. Upstream's snapshotter sets it to false.
     pub fn default_prefetch_all(&mut self, all: bool) {
         if self.dialect == Dialect::V1

@@ -124,6 +124,9 @@ impl Daemon {
         if let Some(limits) = change.limits {
             self.set_cache_limits(limits, None);
         }
+        for (mountpoint, seconds) in &change.complete_after {
+            self.0.namespace.get(mountpoint).into_iter().for_each(|image| image.set_complete_after(*seconds));
+        }
         for (mountpoint, containers) in &change.containers {
             self.0.namespace.get(mountpoint).into_iter().for_each(|image| image.set_containers(*containers));
         }
@@ -131,7 +134,7 @@ impl Daemon {
         self.directories().values().for_each(|dir| dir.review());
     }
 
-    /// Blocks. Without `contents` it has only limits and counters, and no directory is read.
+    /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
     pub(crate) fn cache_report(&self, contents: bool) -> io::Result<CacheReport> {
         let describe = |image: Arc<Instance>| {
             let blobs = image.blob_sizes().map(|(blob, size)| (blob.to_string(), size)).collect();
@@ -139,7 +142,9 @@ impl Daemon {
             (image.mountpoint().to_owned(), report)
         };
         let report = |(path, dir): (PathBuf, Arc<CacheDir>)| {
-            let images = if contents { self.mounted(&dir).all() } else { Vec::new() };
+            let mut images = self.mounted(&dir).all();
+            let complete = images.iter().map(|image| (image.mountpoint().to_owned(), image.is_complete())).collect();
+            images.retain(|_| contents);
             let contents = if contents { dir.contents().map_err(within(&path))? } else { Default::default() };
             let history = dir.history();
             let blob =
@@ -154,6 +159,7 @@ impl Daemon {
                 uncached_bytes: history.uncached.get(),
                 blobs: contents.blobs.into_iter().map(|(id, files)| (id, blob(files))).collect(),
                 images: images.into_iter().map(describe).collect(),
+                complete,
             })
         };
         Ok(CacheReport { directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()? })

@@ -7,6 +7,7 @@ use nydus_registry::CredentialSource;
 use serde_json::Value;
 
 use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT, lock};
+use crate::api::erofs::{ErofsRequest, ErofsState};
 use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
 use crate::config::{self, CacheKind, Config, Extensions};
@@ -73,6 +74,11 @@ impl Daemon {
         Ok(())
     }
 
+    pub(crate) async fn mount_erofs(&self, request: ErofsRequest) -> Result<ErofsState, DaemonError> {
+        let instance = self.0.namespace.get(&request.mountpoint).ok_or(TreeError::Missing)?;
+        Ok(instance.mount_erofs(request.target).await)
+    }
+
     pub(super) fn open(&self, spec: Spec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
@@ -84,7 +90,9 @@ impl Daemon {
 
     pub(super) fn open_in(&self, spec: Spec, summary: Option<Summary>, store: &Store) -> Result<Instance, DaemonError> {
         let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
-        let instance = Instance::open_from(spec, summary, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
+        let (events, pools) = (self.0.events.clone(), self.0.pools.clone());
+        let instance =
+            Instance::open_from(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
         lock(&self.0.certificates).save(&instance.spec().config);
         Ok(instance)
     }

@@ -1,10 +1,14 @@
-//! The thread that unloads idle images, and returns their memory to the kernel.
+//! The thread that unloads idle images, returns their memory to the kernel, and starts the completion of busy ones.
 
+use std::cell::LazyCell;
+use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use super::Inner;
+use crate::fuse::owners;
 use crate::sys::allocator::trim_heap;
+use crate::sys::mount;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -25,7 +29,12 @@ fn run(daemon: &Weak<Inner>) {
         let Some(daemon) = daemon.upgrade().filter(|daemon| !daemon.ending.is_cancelled()) else { return };
         let (table, now) = (daemon.namespace.table(), Instant::now());
         let (mut released, mut progressed) = (false, false);
+        let lowers = LazyCell::new(lower_directories);
         for instance in table.images() {
+            let path =
+                || mount::resolved(&daemon.settings.session.mountpoint).join(instance.mountpoint().trim_matches('/'));
+            instance
+                .complete_when_due(now, || lowers.as_ref().is_none_or(|lowers| mount::has_any_below(lowers, &path())));
             released |= instance.sweep(now);
             progressed |= instance.has_unsaved_progress();
         }
@@ -40,4 +49,14 @@ fn run(daemon: &Weak<Inner>) {
             trim_heap();
         }
     }
+}
+
+/// Returns the lower directories of all overlays, with an image in place of its ID-mapped view.
+fn lower_directories() -> Option<Vec<PathBuf>> {
+    let lowers = mount::lower_directories().inspect_err(|error| tracing::debug!(%error, "cannot list the overlays"));
+    let unmapped = |lower: &PathBuf| {
+        let views = lower.parent().filter(|views| views.ends_with(owners::DIRECTORY))?;
+        Some(views.with_file_name(owners::Owners::of_name(lower.file_name()?)?.0))
+    };
+    Some(lowers.ok()?.into_iter().map(|lower| unmapped(&lower).unwrap_or(lower)).collect())
 }

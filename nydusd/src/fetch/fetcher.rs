@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
@@ -16,7 +16,7 @@ use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
 use super::source::Source;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
-use crate::cache::{CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, InflightChunk, ranges};
+use crate::cache::{CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Fill, InflightChunk, ranges};
 
 /// Concurrent requests of one call.
 const MAX_CONCURRENT: usize = 8;
@@ -24,6 +24,8 @@ const MAX_CONCURRENT: usize = 8;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 /// Stored bytes of one request to a source that ignores ranges.
 const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
+/// So many plain bytes of a blob go through the page cache: a start reads them in small parts, and must not wait for the disk.
+const BUFFERED: u64 = 32 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Fetcher {
@@ -34,6 +36,8 @@ pub(crate) struct Fetcher {
     table: Table,
     cached: OnceCell<CachedBlob>,
     fetches_whole: AtomicBool,
+    /// Plain bytes that were requested for readers.
+    filled: AtomicU64,
 }
 
 impl Fetcher {
@@ -50,7 +54,16 @@ impl Fetcher {
             lazy @ Table::Lazy(_) => (lazy, None),
         };
         let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
-        Ok(Arc::new(Self { info: info.clone(), context, source, queue, table, cached, fetches_whole: false.into() }))
+        Ok(Arc::new(Self {
+            info: info.clone(),
+            context,
+            source,
+            queue,
+            table,
+            cached,
+            fetches_whole: false.into(),
+            filled: 0.into(),
+        }))
     }
 
     pub(crate) fn id(&self) -> &BlobId {
@@ -166,7 +179,13 @@ impl Fetcher {
         permit: Option<&Permit>,
     ) -> Result<ChunkBytes, ReadError> {
         let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
-        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit };
+        let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
+        let fill = match permit {
+            Some(permit) if permit.class >= FetchPriority::Bulk => Fill::Background,
+            _ if self.filled.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
+            _ => Fill::Streamed,
+        };
+        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, fill };
         transfer.run(claims, || self.fetch_whole(cached)).await
     }
 

@@ -44,6 +44,8 @@ pub(crate) enum FetchPriority {
     ReadAhead,
     /// Whole files and blobs.
     Bulk,
+    /// The rest of an image that has been in use for long.
+    Completion,
 }
 
 /// One queue for each registry, so that an unresponsive one does not delay the images of others.
@@ -91,6 +93,7 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Permit {
     pub(super) priority: Priority,
+    pub(super) class: FetchPriority,
     queue: Arc<FetchQueue>,
     ticket: u64,
     bytes: u64,
@@ -139,11 +142,14 @@ impl FetchQueue {
         let mut admitted = Vec::new();
         while let Some(((class, ticket), (bytes, sender))) = state.next() {
             let priority = match class {
-                FetchPriority::Bulk => state.bulk.entry(ticket).or_insert_with(Priority::low).clone(),
+                FetchPriority::Bulk | FetchPriority::Completion => {
+                    state.bulk.entry(ticket).or_insert_with(Priority::low).clone()
+                }
                 _ => Priority::high(),
             };
             let permit = Permit {
                 priority,
+                class,
                 queue: self.clone(),
                 ticket,
                 bytes,

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_rafs::BlobId;
-use nydus_rafs::verified::{ChunkError, Decoder};
+use nydus_rafs::verified::{ChunkError, Decoder, Verified};
 use nydus_registry::http::Steps;
 use nydus_registry::registry::Progress;
-use nydus_registry::{Avoid, Priority, Served, Urgency};
+use nydus_registry::{Avoid, Priority, Served, Urgency, uncached};
 use tokio::runtime::Handle;
 
 use super::counters::Counters;
 use super::error::ReadError;
-use super::queue::{FetchQueues, Permit};
+use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Stored, ranges};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Stored, is_verbatim, ranges};
 use crate::trace::{Activity, TRACE};
 
 /// Shared by the fetches of one image.
@@ -43,6 +43,8 @@ pub(super) struct Transfer<'t> {
     pub(super) urgency: Urgency,
     pub(super) priority: Priority,
     pub(super) permit: Option<&'t Permit>,
+    /// For large chunks.
+    pub(super) fill: Fill,
 }
 
 /// The chunks that a reader gets from memory, and those that failed verification.
@@ -141,16 +143,25 @@ impl Transfer<'_> {
     async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
         let (cached, counters, blob) = (self.cached.clone(), self.context.counters.clone(), self.blob.clone());
         let (verify, is_demand) = (self.context.dir.verifies(), self.urgency == Urgency::Demand);
+        let (fill, completes) = (self.fill, self.permit.is_some_and(|it| it.class == FetchPriority::Completion));
         let work = move || {
             let (mut valid, mut invalid) = Decoded::default();
             // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
             let mut decoder = Decoder::default();
+            let (is_alone, mut stored) = (claims.len() == 1, stored);
             let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
             for claim in awaited.into_iter().chain(others) {
                 let (at, began) = (claim.at(), Instant::now());
                 let chunk = cached.layout.chunk(at);
                 let decode = if verify && chunk.digest.is_some() { Decoder::decode } else { Decoder::trusting };
-                let verified = match decode(&mut decoder, chunk, ranges::slice(&stored, start, &chunk.stored)) {
+                let is_whole_response = is_alone && chunk.stored == (start..start + stored.len() as u64);
+                let verified = if is_whole_response && is_verbatim(chunk) && verify && chunk.digest.is_some() {
+                    // Spares a copy.
+                    Verified::check(chunk, std::mem::take(&mut stored).into())
+                } else {
+                    decode(&mut decoder, chunk, ranges::slice(&stored, start, &chunk.stored))
+                };
+                let verified = match verified {
                     Ok(verified) => verified,
                     Err(error) => {
                         invalid.push((claim, error));
@@ -159,7 +170,11 @@ impl Transfer<'_> {
                 };
                 let decoded = Instant::now();
                 cached.layout.slot(at).note(if is_demand { Event::Demanded } else { Event::Prefetched });
-                let (bytes, place) = cached.insert(claim, verified);
+                if completes {
+                    cached.layout.slot(at).note(Event::Completed);
+                }
+                let fill = if verified.bytes().len() < uncached::MIN_SIZE { Fill::Buffered } else { fill };
+                let (bytes, place) = cached.insert(claim, verified, fill);
                 match place {
                     Stored::File => counters.chunks.add(1),
                     Stored::Memory => counters.unwritten_chunks.add(1),

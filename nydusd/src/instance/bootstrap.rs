@@ -30,6 +30,12 @@ pub(super) struct Fingerprint {
     blake3: Digest,
 }
 
+impl Fingerprint {
+    pub(super) fn number(self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|at| self.blake3.0[at]))
+    }
+}
+
 /// The file of a mounted bootstrap. While it is open, it can be deleted or replaced without harm.
 #[derive(Debug)]
 pub(super) struct BootstrapFile {
@@ -95,6 +101,12 @@ impl BootstrapFile {
     pub(super) fn check(&mut self) -> Result<(), InstanceError> {
         let now = self.open.as_ref().and_then(|file| file.metadata().ok());
         if now.is_some_and(|now| self.verified == Some(version(&now))) { Ok(()) } else { self.read_again().map(drop) }
+    }
+
+    /// Returns the open file after a [`Self::check`].
+    pub(super) fn duplicate(&mut self) -> Result<File, InstanceError> {
+        self.check()?;
+        self.open.as_ref().ok_or_else(|| changed(&self.path))?.try_clone().map_err(unread(&self.path))
     }
 
     /// Closes the file, unless the path no longer leads to it.

@@ -59,6 +59,11 @@ impl Loaded {
         self.blobs.iter().map(|blob| &blob.fetcher)
     }
 
+    /// Returns whether the cache files have all chunks, verified or not.
+    pub(super) fn is_complete(&self) -> bool {
+        self.blobs.iter().all(|blob| blob.is_local(&(0..u64::MAX)))
+    }
+
     /// Returns a path of an inode, from the root. The first call walks the tree.
     pub(super) fn path_of(&self, ino: Ino, mountpoint: &str) -> Option<PathBuf> {
         let paths = self.paths.get_or_init(|| {

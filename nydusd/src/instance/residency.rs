@@ -99,16 +99,17 @@ impl Residency {
         Ok(loaded)
     }
 
-    /// Unloads the image if it is idle, and returns whether it did. Skips an image that is being loaded.
-    pub(super) fn sweep(&self, mountpoint: &str, usage: Usage, now: Instant) -> bool {
+    /// Unloads the image if it is idle, and returns whether it did. Skips an image that is being loaded. `last_look` precedes an unload.
+    pub(super) fn sweep(&self, mountpoint: &str, usage: Usage, now: Instant, last_look: impl FnOnce(&Loaded)) -> bool {
         let mut loader = match self.loader.try_lock() {
             Ok(loader) => loader,
             Err(TryLockError::Poisoned(loader)) => loader.into_inner(),
             Err(TryLockError::WouldBlock) => return false,
         };
         let is_shared = self.loaded.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(is_shared);
-        let unloads = is_shared.is_some_and(|is_shared| self.is_idle(&mut loader, is_shared, usage, now))
-            && self.unload(mountpoint, &mut loader, usage, now);
+        let is_idle = is_shared.is_some_and(|is_shared| self.is_idle(&mut loader, is_shared, usage, now));
+        self.peek().filter(|_| is_idle).inspect(|loaded| last_look(loaded));
+        let unloads = is_idle && self.unload(mountpoint, &mut loader, usage, now);
         // A snapshotter that reports containers keeps the file until the unmount.
         if usage.containers == Some(0) && (unloads || is_shared.is_none()) {
             loader.file.close();
@@ -146,6 +147,11 @@ impl Residency {
         drop(loaded);
         tracing::debug!(mountpoint, "idle image unloaded");
         true
+    }
+
+    /// Returns the file of the bootstrap, if it is unchanged since the mount.
+    pub(super) fn bootstrap_file(&self) -> Result<std::fs::File, InstanceError> {
+        lock(&self.loader).file.duplicate()
     }
 
     /// Closes the bootstrap of an image that is not loaded.

@@ -33,6 +33,10 @@ pub(crate) struct Progress {
     pub(super) prefetched: bool,
     /// The first start is still to come, and is to be recorded.
     pub(super) unread: bool,
+    /// It was fetched whole once, which an eviction does not undo.
+    pub(super) completed: bool,
+    /// The size of its cache files, if it was complete when it was unloaded.
+    pub(super) complete_size: Option<u64>,
 }
 
 impl SavedSpec {

@@ -10,6 +10,7 @@
 //! Integers are little-endian. An invalid file counts as no profile.
 
 mod files;
+pub(super) mod shared;
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -23,8 +24,8 @@ use nydus_registry::{input, private};
 use tempfile::NamedTempFile;
 
 const MAX_RUNS: usize = 3;
-/// Chunks of one run: 64 KiB.
-pub(crate) const MAX_CHUNKS: usize = 8192;
+/// Chunks of one run: 256 KiB.
+pub(crate) const MAX_CHUNKS: usize = 32_768;
 /// Bytes of all profiles; the oldest are deleted first.
 const CAPACITY: u64 = 16 << 20;
 const MAX_FILE_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
@@ -63,10 +64,10 @@ impl Profiles {
         self.dir.join(&digest[..32])
     }
 
-    /// Returns the lowest rank of each chunk in a repository's runs.
+    /// Returns the lowest rank of each chunk in a repository's runs, here and in the cluster.
     pub(crate) fn ranks(&self, repository: &str) -> Ranks {
         let mut ranks = HashMap::new();
-        for run in self.read(repository) {
+        for run in [self.read(repository), self.read(&shared::name(repository))].concat() {
             for (rank, name) in run.into_iter().enumerate() {
                 ranks.entry(name).and_modify(|known: &mut usize| *known = rank.min(*known)).or_insert(rank);
             }
@@ -79,25 +80,18 @@ impl Profiles {
         decode(&bytes).unwrap_or_default()
     }
 
-    /// Saves a run, and prunes old runs and profiles. A subset of a saved run is ignored, so that running `true` does not displace a real
-    /// start.
+    /// Saves a run, and prunes old runs and profiles.
     pub(crate) fn add(&self, repository: &str, run: Run) -> io::Result<()> {
         // Two images of a repository may be mounted here. Between processes, the last writer wins.
         static ADDING: Mutex<()> = Mutex::new(());
         let _alone = ADDING.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut runs = self.read(repository);
-        let known = |known: &Run| {
-            let known: HashSet<&ChunkKey> = known.iter().collect();
-            run.iter().all(|name| known.contains(name))
-        };
-        if runs.iter().any(known) {
-            return Ok(());
-        }
-        runs.insert(0, run);
-        runs.truncate(MAX_RUNS);
+        with_run(self.read(repository), run).map_or(Ok(()), |runs| self.write(repository, &runs))
+    }
+
+    fn write(&self, repository: &str, runs: &[Run]) -> io::Result<()> {
         private::own_dir(&self.dir)?;
         let mut fresh = NamedTempFile::new_in(&self.dir)?;
-        fresh.write_all(&encode(&runs))?;
+        fresh.write_all(&encode(runs))?;
         fresh.persist(self.path(repository)).map_err(|error| error.error)?;
         self.prune()
     }
@@ -122,6 +116,20 @@ impl Profiles {
         }
         Ok(())
     }
+}
+
+/// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a real start.
+fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
+    let contains_run = |known: &Run| {
+        let known: HashSet<&ChunkKey> = known.iter().collect();
+        run.iter().all(|name| known.contains(name))
+    };
+    if runs.iter().any(contains_run) {
+        return None;
+    }
+    runs.insert(0, run);
+    runs.truncate(MAX_RUNS);
+    Some(runs)
 }
 
 fn encode(runs: &[Run]) -> Vec<u8> {
@@ -152,13 +160,13 @@ fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     };
     let (version, _) = number()?;
     let (count, mut rest) = number()?;
-    if version != VERSION {
+    if version != VERSION || count as usize > MAX_RUNS {
         return None;
     }
     let mut runs = Vec::new();
     for _ in 0..count {
         let (chunks, after) = rest.split_first_chunk::<4>()?;
-        let chunks = usize::try_from(u32::from_le_bytes(*chunks)).ok()?;
+        let chunks = usize::try_from(u32::from_le_bytes(*chunks)).ok().filter(|chunks| *chunks <= MAX_CHUNKS)?;
         let (names, after) = after.split_at_checked(chunks.checked_mul(8)?)?;
         runs.push(names.chunks_exact(8).filter_map(|name| name.try_into().ok()).collect());
         rest = after;
@@ -214,7 +222,7 @@ mod tests {
 
     #[test]
     fn long_run_is_truncated() {
-        assert_eq!(decode(&encode(&[run(0..10_000)])), Some(vec![run(0..(64 << 10) / 8)]));
+        assert_eq!(decode(&encode(&[run(0..40_000)])), Some(vec![run(0..(256 << 10) / 8)]));
     }
 
     #[test]

@@ -13,13 +13,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::profile::shared::SharedProfile;
 use super::profile::{self, ChunkKey, MAX_CHUNKS, Profiles, Run};
 
 /// A start is over after this time without a new chunk.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_DURATION: Duration = Duration::from_secs(60);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
 /// Stored bytes of a start.
-pub(super) const MAX_BYTES: u64 = 256 << 20;
+pub(super) const MAX_BYTES: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
@@ -83,15 +84,25 @@ impl Recorder {
         }
     }
 
-    /// Records until the start is over or `stop` is cancelled, and saves the run.
-    pub(super) async fn record_into(self: Arc<Self>, profiles: Profiles, repository: String, stop: CancellationToken) {
+    /// Records until the start is over or `stop` is cancelled, and saves and shares the run.
+    pub(super) async fn record_into(
+        self: Arc<Self>,
+        profiles: Profiles,
+        repository: String,
+        shared: Option<SharedProfile>,
+        stop: CancellationToken,
+    ) {
         let run = stop.run_until_cancelled(self.record()).await.unwrap_or_else(|| self.end());
         let chunks = run.len();
         if chunks > 0 {
-            tokio::task::spawn_blocking(move || match profiles.add(&repository, run) {
+            let own = run.clone();
+            tokio::task::spawn_blocking(move || match profiles.add(&repository, own) {
                 Ok(()) => tracing::debug!(repository, chunks, "startup profile saved"),
                 Err(error) => tracing::debug!(%error, "cannot save startup profile"),
             });
+            if let Some(shared) = shared {
+                shared.add(run).await;
+            }
         }
     }
 

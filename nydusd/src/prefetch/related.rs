@@ -8,12 +8,18 @@
 //! | an ELF program or library | the rest of it, and the libraries that it needs |
 //! | a module | its package |
 //! | modules of two packages in one directory | the other packages there |
+//! | two other files with one extension in a directory | the same, with these files as modules |
+//! | a small program or script | the small programs that it names |
+//!
+//! A file that keeps missing, as a mapped one does, is fetched whole.
 
 pub(crate) mod fetcher;
 mod index;
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +34,7 @@ use super::image::Image;
 use super::profile::{self, Ranks};
 use crate::fetch::ReadError;
 use fetcher::{RelatedFetcher, Relation, peek};
-use index::{Index, Package};
+use index::{Index, Language, Package};
 
 /// Files of one load that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
 pub(super) const MAX_FILES: usize = 4096;
@@ -42,6 +48,12 @@ const WHOLE_PROGRAM: u64 = 24 << 20;
 const PACKAGE: u64 = 12 << 20;
 const SIBLINGS: u64 = 24 << 20;
 const MODULE: u64 = 1 << 20;
+/// A launcher or a compiler's driver is at most this large. So are the programs that are fetched for it, each and together.
+const LAUNCHER: u64 = 2 << 20;
+const HELPERS: u64 = 6 << 20;
+/// The rest of a file follows when one in so many of its chunks has missed; of a larger one than [`WHOLE_DATA`] only if it is code.
+const DENSITY: u64 = 12;
+const WHOLE_DATA: u64 = 64 << 20;
 /// Reads of an ELF file to find its libraries.
 const MAX_PARTS: usize = 8;
 
@@ -57,8 +69,16 @@ const BASICS: [&str; 7] = [
     "/usr/share/zoneinfo/Etc/UTC",
 ];
 
+/// What a reader did.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Access {
+    Opened(Ino),
+    /// It waits for the bytes at this offset.
+    Missed(Ino, u64),
+}
+
 /// Follows the opened files, from the first unexpected miss on.
-pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Ino>) {
+pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Access>) {
     forecast.first_unexpected_miss().await;
     let (mut seen, mut budget) = (Seen::default(), BUDGET);
     while budget > 0
@@ -86,7 +106,11 @@ enum FollowError {
 #[derive(Default)]
 struct Seen {
     files: HashSet<Ino>,
-    packages: HashSet<Package>,
+    launchers: HashSet<Ino>,
+    /// The number of files read in each package.
+    packages: HashMap<Package, usize>,
+    /// The chunks of each file that have missed; none once it is being fetched whole.
+    misses: HashMap<Ino, Option<HashSet<u64>>>,
     /// The number of packages read in each directory.
     children: HashMap<Package, usize>,
 }
@@ -143,27 +167,69 @@ struct Follower<'i> {
 
 impl Follower<'_> {
     /// Follows readers until they are idle or a limit is reached.
-    async fn run(&self, first: Ino, opened: &mut mpsc::Receiver<Ino>, seen: &mut Seen) {
-        let (mut steps, mut next) = (FuturesUnordered::new(), Ok(vec![first]));
+    async fn run(&self, first: Access, opened: &mut mpsc::Receiver<Access>, seen: &mut Seen) {
+        let mut steps = FuturesUnordered::new();
+        let mut followed = self.on_access(first, seen, &steps);
         while self.fetcher.budget() > 0 && seen.files.len() < MAX_FILES {
-            let followed =
-                next.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps)));
             if let Err(error) = followed {
                 // Demand reads retry a failing source and report its errors.
                 tracing::debug!(%error, "read-ahead of related files failed");
                 steps.clear();
             }
             let is_idle = steps.is_empty();
-            next = tokio::select! {
-                Some(file) = opened.recv() => Ok(vec![file]),
-                Some(files) = steps.next() => files,
+            followed = tokio::select! {
+                Some(access) = opened.recv() => self.on_access(access, seen, &steps),
+                Some(files) = steps.next() => files.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps))),
                 () = tokio::time::sleep(IDLE), if is_idle => return,
             };
         }
     }
 
+    fn on_access<'f>(
+        &'f self,
+        access: Access,
+        seen: &mut Seen,
+        steps: &FuturesUnordered<Step<'f>>,
+    ) -> Result<(), FollowError> {
+        let (Access::Opened(file) | Access::Missed(file, _)) = access;
+        let (attr, chunk_size) = (self.image.bootstrap.attr(file)?, u64::from(self.image.bootstrap.chunk_size()));
+        let is_executable = attr.permissions & 0o111 != 0;
+        let is_code = is_executable || self.catalog.index.is_library(file);
+        match access {
+            _ if self.is_profiled(file)? => {}
+            Access::Opened(_) => {
+                // A shell names its built-in commands.
+                let may_launch = is_executable
+                    && attr.size <= LAUNCHER
+                    && !self.catalog.index.is_library(file)
+                    && !self.catalog.basics.contains(&file);
+                if may_launch && seen.launchers.insert(file) {
+                    steps.push(Box::pin(self.helpers(file, attr.size)));
+                }
+                self.follow(file, seen, steps)?;
+            }
+            Access::Missed(_, offset) if attr.size > 2 * chunk_size && (is_code || attr.size <= WHOLE_DATA) => {
+                let misses = seen.misses.entry(file).or_insert_with(|| Some(HashSet::new()));
+                misses.iter_mut().for_each(|chunks| _ = chunks.insert(offset / chunk_size));
+                // Read-ahead serves a reader in sequence.
+                let jumps = |chunks: &HashSet<u64>| {
+                    chunks.iter().filter(|at| **at > 0 && !chunks.contains(&(*at - 1))).count() as u64
+                };
+                if misses.take_if(|chunks| jumps(chunks) >= (attr.size / chunk_size / DENSITY).max(2)).is_some() {
+                    let ranges = self.image.ranges(file, 0..attr.size)?;
+                    steps.push(Box::pin(async move {
+                        Ok(self.fetcher.fetch(&ranges, Relation::Code).await.map(|()| Vec::new())?)
+                    }));
+                }
+            }
+            Access::Missed(..) => {}
+        }
+        Ok(())
+    }
+
     fn follow<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) -> Result<(), FollowError> {
-        if !seen.files.insert(file) || self.is_predicted(file)? {
+        // The table predicts the parts and the successors of its files better.
+        if !seen.files.insert(file) || self.catalog.table.contains(&file) || self.is_profiled(file)? {
             return Ok(());
         }
         let (index, attr) = (&self.catalog.index, self.image.bootstrap.attr(file)?);
@@ -174,11 +240,14 @@ impl Follower<'_> {
             steps.push(Box::pin(self.code(file, attr.size)));
             steps.push(Box::pin(self.libraries(file, attr.size)));
         }
-        let Some(package) = index.package_of(file).filter(|package| seen.packages.insert(*package)) else {
-            return Ok(());
-        };
-        steps.push(Box::pin(self.modules(package, PACKAGE, Relation::Package)));
-        if let Some(parent) = index.parent_of(package)
+        // The runtime reads the basics of every container.
+        let is_basic = self.catalog.accounts.contains(&file) || self.catalog.basics.contains(&file);
+        let Some(package) = index.package_of(file).filter(|_| !is_basic) else { return Ok(()) };
+        let reads = *seen.packages.entry(package).and_modify(|count| *count += 1).or_insert(1);
+        if reads == if matches!(package.1, Language::Other(_)) { 2 } else { 1 } {
+            steps.push(Box::pin(self.modules(package, PACKAGE, Relation::Package)));
+        }
+        if let Some(parent) = index.parent_of(package).filter(|_| reads == 1)
             && *seen.children.entry(parent).and_modify(|count| *count += 1).or_insert(1) == 2
         {
             steps.push(Box::pin(self.modules(parent, SIBLINGS, Relation::Siblings)));
@@ -186,13 +255,37 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Skips files in the profile or the table, which predict their parts and successors better.
-    fn is_predicted(&self, file: Ino) -> Result<bool, FormatError> {
+    fn is_profiled(&self, file: Ino) -> Result<bool, FormatError> {
         let key = self.image.ranges(file, 0..1)?.first().and_then(|first| {
             let layout = &first.blob.try_cached()?.layout;
             profile::key(layout.chunk(layout.covering(&first.plain).next()?))
         });
-        Ok(self.catalog.table.contains(&file) || key.is_some_and(|key| self.catalog.profile.contains_key(&key)))
+        Ok(key.is_some_and(|key| self.catalog.profile.contains_key(&key)))
+    }
+
+    /// Fetches the programs whose names are words of a script or end strings of a binary, and returns them to be followed.
+    async fn helpers(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
+        let head = self.read(file, 0..size.min(64)).await?;
+        let is_script = head.starts_with(b"#!");
+        let bytes =
+            if is_script || head.starts_with(elf::MAGIC) { self.read(file, 0..size).await? } else { Vec::new() };
+        let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(byte);
+        let words = bytes.split_inclusive(|byte| !is_in_name(byte)).filter_map(|word| word.split_last());
+        let names = words.filter(|(end, name)| name.len() > 1 && (is_script || **end == 0)).map(|(_, name)| name);
+        let mut helpers = Vec::new();
+        for helper in
+            names.filter_map(|name| self.catalog.index.program(OsStr::from_bytes(name))).collect::<HashSet<_>>()
+        {
+            helpers.push((self.image.bootstrap.attr(helper)?.size, helper));
+        }
+        helpers.sort_unstable();
+        let (mut left, mut ranges) = (HELPERS, Vec::new());
+        helpers.retain(|(size, _)| *size <= LAUNCHER && left.checked_sub(*size).inspect(|rest| left = *rest).is_some());
+        for (size, helper) in &helpers {
+            ranges.extend(self.image.ranges(*helper, 0..*size)?);
+        }
+        self.fetcher.fetch(&ranges, Relation::Helpers).await?;
+        Ok(helpers.into_iter().map(|(_, helper)| helper).collect())
     }
 
     /// Fetches the first chunks of the [`BASICS`] and the C library, and returns them to be followed.

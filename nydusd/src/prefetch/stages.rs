@@ -1,6 +1,6 @@
 //! The order of prefetch after a mount.
 //!
-//! 1. The profile: the chunks that earlier starts have read.
+//! 1. The profile: the chunks that earlier starts have read, on this node or another.
 //! 2. The blob that `optimize` made.
 //! 3. The files that the mount names, or else the image's prefetch table, which `nydusify convert` fills with a predicted start.
 //! 4. Bulk prefetch: the parts of these that exceed the limits of a start, and whole blobs if configured.
@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{FutureExt as _, join_all};
 use nydus_rafs::FormatError;
 
 use super::forecast::Forecast;
@@ -34,13 +34,30 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope
         return;
     }
     let (stop, config) = (image.stop.clone(), image.config);
-    let rest = stop.run_until_cancelled(prefetch_startup(&image, &forecast, scope)).await;
+    let rest = stop.run_until_cancelled(with_shared_profile(&image, &forecast, scope)).await;
     // Bulk prefetch may take hours, and does not need the bootstrap.
     drop(image);
     match rest {
         Some(Ok(ranges)) => bulk::run(ranges, config, stop).await,
         Some(Err(error)) => tracing::warn!(%error, "prefetch: could not read the image's tree"),
         None => {}
+    }
+}
+
+/// Begins with what this node knows, and starts over if the cluster knows more.
+async fn with_shared_profile(
+    image: &Arc<Image>,
+    forecast: &Forecast,
+    scope: Scope,
+) -> Result<Vec<BlobRange>, FormatError> {
+    let learning = async { image.blobs.iter().any(is_incomplete) && profile::shared::learn(image).await }.shared();
+    let own = tokio::select! {
+        own = prefetch_startup(image, forecast, scope) => Some(own),
+        true = learning.clone() => None,
+    };
+    match own {
+        Some(own) if !learning.await => own,
+        _ => prefetch_startup(image, forecast, scope).await,
     }
 }
 

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
@@ -12,7 +11,7 @@ use tokio::time::Instant;
 use super::bulk::{Failures, RateLimiter};
 use super::forecast::Forecast;
 use super::profile::{self, ChunkKey};
-use super::recorder::MAX_BYTES;
+use super::recorder::{MAX_BYTES, MAX_DURATION};
 use crate::cache::ranges;
 use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, MAX_REQUESTS, Permit, merge};
 
@@ -20,7 +19,6 @@ use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, MAX_REQUESTS, Permit, 
 /// (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
 const OVERHEAD_PERCENT: u64 = 15;
-const MAX_DURATION: Duration = Duration::from_secs(60);
 /// The size of a mirror's piece.
 pub(super) const PIECE: u64 = 1 << 20;
 /// The least that the first request for a piece is charged if the mirror fetches whole pieces. A cluster needs several pieces in flight,

@@ -12,6 +12,9 @@ const MAX_STREAMS: usize = 8;
 /// Each miss visits all chunks of its window, and a request's worth of ten-byte files would be 100,000.
 pub(super) const MAX_CHUNKS: usize = 2048;
 
+/// Stored bytes ahead of one reader from which on no window is added. Readers share the link in the order of their windows.
+const MAX_AHEAD: u64 = 8 << 20;
+
 #[derive(Debug)]
 pub(super) struct Windows {
     /// Most recently seen first.
@@ -30,7 +33,8 @@ struct Stream {
     first: usize,
     /// The end of the last read.
     next: usize,
-    /// The end of the last window.
+    /// The start and the end of the last window.
+    mark: usize,
     until: usize,
 }
 
@@ -70,13 +74,17 @@ impl Windows {
             }
             None => {
                 self.streams.truncate(MAX_STREAMS - 1);
-                self.streams.insert(0, Stream { first: read.start, next: read.end, until: read.end });
+                self.streams.insert(0, Stream { first: read.start, next: read.end, mark: read.end, until: read.end });
                 (read.end, false)
             }
         };
         self.jumps = if sequential { 0 } else { self.jumps + 1 };
         // Each random read of a large file would wait behind the unused neighbour of the last one.
         if self.jumps > MAX_STREAMS && stored(from)? > self.bytes / 2 {
+            return None;
+        }
+        // A reader that is faster than the link misses in every chunk. The mark of the last window is still to come.
+        if read.end <= self.streams[0].mark && (read.end..from).filter_map(&stored).sum::<u64>() >= MAX_AHEAD {
             return None;
         }
         let mut until = from;
@@ -89,6 +97,9 @@ impl Windows {
                 break;
             }
             until += 1;
+        }
+        if until > from {
+            self.streams[0].mark = from;
         }
         self.streams[0].until = until.max(self.streams[0].until);
         (until > from).then_some(Window { chunks: from..until, mark: self.chunks > 0 })
@@ -131,6 +142,16 @@ mod tests {
         assert_eq!(ahead.after(6..7, large).unwrap().chunks, 7..15);
         // At the mark, chunk 7, the next window begins where the last ended.
         assert_eq!(ahead.after(7..8, large).unwrap().chunks, 15..23);
+    }
+
+    #[test]
+    fn fast_reader_is_at_most_two_windows_behind() {
+        let mut ahead = Windows::new(8, 0);
+        let mut until = 0;
+        for at in 0..500 {
+            until = ahead.after(at..at + 1, large).map_or(until, |window| window.chunks.end);
+            assert!(at < 2 || (at + 8..=at + 17).contains(&until), "{at}: {until}");
+        }
     }
 
     #[test]

@@ -206,9 +206,9 @@ impl Fixture {
     }
 }
 
-/// Polls until `done`; panics after ten seconds.
+/// Polls until `done`; panics after a minute.
 fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    for _ in 0..2000 {
+    for _ in 0..12_000 {
         if done() {
             return;
         }

@@ -57,7 +57,7 @@ pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mounted>> {
 }
 
 /// Resolves symbolic links, as the mount table does, without accessing the mount itself.
-fn resolved(mountpoint: &Path) -> PathBuf {
+pub(crate) fn resolved(mountpoint: &Path) -> PathBuf {
     let path = std::fs::read_link(mountpoint).map_or_else(
         |_| mountpoint.to_owned(),
         |target| mountpoint.parent().map_or_else(|| target.clone(), |parent| parent.join(&target)),
@@ -82,30 +82,37 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     })
 }
 
-/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay does not keep a
-/// mount busy, so the mount tables must be read.
+/// Returns whether an overlay has a lower directory at or below `mountpoint`. An overlay does not keep a mount busy, so the mount
+/// tables must be read.
 pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
-    let mountpoint = resolved(mountpoint);
-    if has_overlay_on(&std::fs::read("/proc/self/mountinfo")?, &mountpoint) {
-        return Ok(true);
-    }
-    let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
-    // Entries that are not processes, and processes that have just exited, have no table.
-    Ok(std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).any(|process| {
-        std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace))
-            && std::fs::read(process.join("mountinfo")).is_ok_and(|table| has_overlay_on(&table, &mountpoint))
-    }))
+    Ok(has_any_below(&lower_directories()?, &resolved(mountpoint)))
 }
 
-fn has_overlay_on(table: &[u8], mountpoint: &Path) -> bool {
+/// Returns the lower directories of the overlays in all visible mount namespaces.
+pub(crate) fn lower_directories() -> io::Result<Vec<PathBuf>> {
+    let mut lowers = lowers_in(&std::fs::read("/proc/self/mountinfo")?);
+    let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
+    // Entries that are not processes, and processes that have just exited, have no table.
+    for process in std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()) {
+        if std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace)) {
+            lowers.extend(std::fs::read(process.join("mountinfo")).iter().flat_map(|table| lowers_in(table)));
+        }
+    }
+    Ok(lowers)
+}
+
+fn lowers_in(table: &[u8]) -> Vec<PathBuf> {
     let options = table.split(|&byte| byte == b'\n').filter_map(|line| line.rsplit(|&byte| byte == b' ').next());
     let options = options.flat_map(|options| options.split(|&byte| byte == b','));
     let lowers = options.filter_map(|option| option.strip_prefix(b"lowerdir=").or(option.strip_prefix(b"lowerdir+=")));
+    lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape).collect()
+}
+
+/// Returns whether one of `lowers` is at or below `path`.
+pub(crate) fn has_any_below(lowers: &[PathBuf], path: &Path) -> bool {
     // With many layers, containerd makes their paths relative to the common parent.
-    let tails: Vec<&Path> =
-        mountpoint.ancestors().skip(1).filter_map(|above| mountpoint.strip_prefix(above).ok()).collect();
-    let mut lowers = lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape);
-    lowers.any(|lower| lower.starts_with(mountpoint) || tails.iter().any(|tail| lower.starts_with(tail)))
+    let tails: Vec<&Path> = path.ancestors().skip(1).filter_map(|above| path.strip_prefix(above).ok()).collect();
+    lowers.iter().any(|lower| lower.starts_with(path) || tails.iter().any(|tail| lower.starts_with(tail)))
 }
 
 /// The kernel writes space, tab, newline and backslash as three octal digits.
@@ -167,7 +174,7 @@ mod tests {
         ];
         for (lowers, found) in table {
             let line = format!("36 35 0:60 / /rootfs rw - overlay overlay rw,{lowers},upperdir=/u,xino=on\n");
-            assert_eq!(has_overlay_on(line.as_bytes(), Path::new("/r s/mnt")), found, "{lowers}");
+            assert_eq!(has_any_below(&lowers_in(line.as_bytes()), Path::new("/r s/mnt")), found, "{lowers}");
         }
     }
 

@@ -65,7 +65,12 @@ fn limits_and_use_survive_failover() {
     check(&sandbox.mnt().join("1"));
     registry.stop();
     let limits = Some(Limits { quota: Some(QUOTA), ..Limits::NONE });
-    block_on(client.change_cache(&CacheChange { limits, containers: [("/1".to_owned(), 1)].into() })).unwrap();
+    block_on(client.change_cache(&CacheChange {
+        limits,
+        containers: [("/1".to_owned(), 1)].into(),
+        ..CacheChange::default()
+    }))
+    .unwrap();
     wait_for("the warning", || sandbox.log().contains("keeps blobs that it cannot evict"));
     kill_and_wait(&holder);
     let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
@@ -82,7 +87,12 @@ fn limits_and_use_survive_failover() {
     assert_eq!(sandbox.log().matches("images in use exceed the cache's quota").count(), 1);
 
     registry.stop();
-    block_on(client.change_cache(&CacheChange { limits: None, containers: [("/1".to_owned(), 0)].into() })).unwrap();
+    block_on(client.change_cache(&CacheChange {
+        limits: None,
+        containers: [("/1".to_owned(), 0)].into(),
+        ..CacheChange::default()
+    }))
+    .unwrap();
     let pruned = block_on(client.prune_cache(&Prune { unused: true, ..Prune::default() })).unwrap();
     assert!(pruned.freed > 0 && data_bytes(&sandbox) < 64 << 10, "an unused image needs no source: {pruned:?}");
     first.wait();

@@ -1,5 +1,6 @@
 //! Prometheus metrics, with upstream's names where the meaning is the same.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
@@ -75,15 +76,16 @@ impl Metrics {
 
     /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
-        self.text_with(daemons, &[], &[], cache, process)
+        self.text_with(daemons, &[], &[], &BTreeMap::new(), cache, process)
     }
 
-    /// Like [`Self::text`], with the cache counters of each daemon and the failed reads.
+    /// Like [`Self::text`], with the cache counters of each daemon, the failed reads and the complete images.
     pub(super) fn text_with(
         &self,
         daemons: &[Report],
         counters: &[(String, CacheReport)],
         failures: &[FailedReads],
+        complete: &BTreeMap<String, bool>,
         cache: &Cache,
         process: Usage,
     ) -> String {
@@ -117,10 +119,15 @@ impl Metrics {
         }
         registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
         register_cache(&mut registry, counters);
+        // The encoder does not escape values.
+        let label = |text: &str| text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
+        let gauges = Family::<_, Gauge>::default();
+        for (image, is_complete) in complete {
+            gauges.get_or_create(&[("image", label(image))]).set((*is_complete).into());
+        }
+        registry.register("nydusd_image_complete", "1 if the node's cache has all of a mounted image", gauges);
         let failed = Family::<_, Counter>::default();
         for FailedReads { image, cause, count, .. } in failures {
-            // The encoder does not escape values.
-            let label = |text: &str| text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
             failed.get_or_create(&[("image", label(image)), ("cause", label(cause))]).inc_by(*count);
         }
         registry.register("nydusd_failed_reads", "Reads that gave a container an I/O error", failed);

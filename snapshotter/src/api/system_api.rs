@@ -148,7 +148,18 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 async fn show_metrics(State(sources): State<Sources>) -> Response {
     let (counters, failures) = tokio::join!(sources.daemons.cache_counters(), sources.daemons.failed_reads());
     let text = tokio::task::spawn_blocking(move || {
-        sources.metrics.text_with(&sources.daemons.report(), &counters, &failures, &sources.cache, Usage::of("self"))
+        let complete = sources.daemons.completeness(&counters).unwrap_or_else(|error| {
+            tracing::warn!(error = error.full_text(), "cannot name the complete images");
+            Default::default()
+        });
+        sources.metrics.text_with(
+            &sources.daemons.report(),
+            &counters,
+            &failures,
+            &complete,
+            &sources.cache,
+            Usage::of("self"),
+        )
     })
     .await;
     match text {

@@ -1,8 +1,8 @@
-//! Tells each nydusd the limits of its cache, and how many containers each image has: it evicts images without any first.
+//! Tells each nydusd the limits of its cache, when each image completes, and how many containers each image has: it evicts images without any first.
 //!
 //! One task for each daemon sends what differs from the database, so reports arrive in order and no call waits for them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use nydus_registry::space::Limits;
 use nydusd::api::cache::{CacheChange, CacheReport};
 use nydusd::api::client::{Client, ClientError};
 
-use super::{Daemon, Daemons, Inner, Owner};
+use super::{Daemon, Daemons, Inner, Owner, template};
 use crate::status::SnapshotError;
 
-/// An image takes at most 35 bytes, and nydusd accepts 51,200.
-const IMAGES_PER_REQUEST: usize = 1000;
+/// An image takes at most 70 bytes, and nydusd accepts 51,200.
+const IMAGES_PER_REQUEST: usize = 700;
 /// First and longest delay after a failure.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// How long a scrape waits for nydusd. Prometheus waits 10 s by default.
@@ -57,11 +57,33 @@ impl Daemons {
         });
         futures::future::join_all(calls).await.into_iter().flatten().collect()
     }
+
+    /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved. Blocks.
+    pub(crate) fn completeness(
+        &self,
+        reports: &[(String, CacheReport)],
+    ) -> Result<BTreeMap<String, bool>, SnapshotError> {
+        let mut all = BTreeMap::new();
+        for (daemon, report) in reports {
+            for (mountpoint, is_complete) in report.directories.iter().flat_map(|directory| &directory.complete) {
+                let Some((instance, _)) = self.inner.image_at(daemon, mountpoint)? else { continue };
+                *all.entry(instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id))).or_insert(true) &=
+                    is_complete;
+            }
+        }
+        Ok(all)
+    }
 }
 
 impl Inner {
     fn cache_limits(&self) -> Limits {
         self.template.extensions().cache_limits.unwrap_or_default()
+    }
+
+    /// Follows the current template, which a mounted image may not have. Blocks.
+    fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
+        let labelled = self.meta.by_id(image)?.and_then(|record| template::complete_after(&record.labels)?.ok());
+        Ok(labelled.unwrap_or(self.template.extensions().complete_after))
     }
 
     /// Notes that a daemon serves an image, and reports its containers.
@@ -117,7 +139,11 @@ impl Inner {
             reported.containers.retain(|image, _| mounted.contains_key(image));
             !std::mem::replace(&mut reported.limits, true)
         };
-        let changed: Vec<_> = changed.into_iter().map(|(image, count)| (daemon.path_of(image), count)).collect();
+        let describe = move |inner: &Self| -> Result<Vec<_>, SnapshotError> {
+            changed.into_iter().map(|(image, count)| Ok((image, count, inner.complete_after(image)?))).collect()
+        };
+        let changed = self.blocking(describe).await?.into_iter();
+        let changed: Vec<_> = changed.map(|(image, count, after)| (daemon.path_of(image), count, after)).collect();
         for request in requests(limits.then(|| self.cache_limits()), &changed) {
             match daemon.client().change_cache(&request).await {
                 // Upstream's nydusd and earlier releases do not evict.
@@ -137,9 +163,12 @@ async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.
-fn requests(limits: Option<Limits>, containers: &[(String, u32)]) -> Vec<CacheChange> {
-    let parts = containers.chunks(IMAGES_PER_REQUEST);
-    let parts = parts.map(|part| CacheChange { limits: None, containers: part.iter().cloned().collect() });
+fn requests(limits: Option<Limits>, images: &[(String, u32, Option<u32>)]) -> Vec<CacheChange> {
+    let parts = images.chunks(IMAGES_PER_REQUEST).map(|part| CacheChange {
+        limits: None,
+        containers: part.iter().map(|(path, count, _)| (path.clone(), *count)).collect(),
+        complete_after: part.iter().map(|(path, _, after)| (path.clone(), *after)).collect(),
+    });
     parts.chain(limits.map(|limits| CacheChange { limits: Some(limits), ..CacheChange::default() })).collect()
 }
 
@@ -149,7 +178,8 @@ mod tests {
 
     #[test]
     fn many_images_fit_the_body_limit() {
-        let containers: Vec<_> = (0..5000).map(|number| (format!("/{}", u64::MAX - number), u32::MAX)).collect();
+        let containers: Vec<_> =
+            (0..5000).map(|number| (format!("/{}", u64::MAX - number), u32::MAX, Some(u32::MAX))).collect();
         let all = requests(Some(Limits::default()), &containers);
         assert!(all.iter().all(|request| serde_json::to_vec(request).expect("JSON").len() <= 51_200));
         assert_eq!(all.iter().map(|request| request.containers.len()).sum::<usize>(), 5000);

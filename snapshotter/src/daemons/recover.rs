@@ -40,6 +40,9 @@ impl Daemons {
             }
         };
         inner.sweep(&instances);
+        if inner.template.extensions().erofs || inner.layout.erofs().exists() {
+            tokio::spawn(inner.clone().keep_sweeping_erofs());
+        }
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
         inner.select_mode(&names);
         if inner.layout.api_socket(SHARED).exists() {

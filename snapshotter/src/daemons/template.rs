@@ -67,6 +67,12 @@ pub struct ImageConfig {
     pub image: Option<String>,
 }
 
+/// Parses the label that overrides `complete_after`; the error is its text.
+pub(super) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
+    let value = labels.get(labels::COMPLETE_AFTER)?.trim();
+    Some(if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) })
+}
+
 /// Fills in `template` for the bootstrap snapshot `image`.
 ///
 /// If the pull has no credential, that of `earlier`, the file of a previous mount, is used: kubelet does not pull again after a reboot, and
@@ -88,6 +94,13 @@ pub fn fill(
     template.set_work_dir(work_dir);
     // nydusd's default would fetch whole images; the tools that write templates rely on this override.
     template.default_prefetch_all(false);
+    match complete_after(labels) {
+        None => {}
+        Some(Ok(seconds)) => template.set_complete_after(seconds),
+        Some(Err(value)) => {
+            tracing::warn!(image, label = labels::COMPLETE_AFTER, value, "label ignored: give seconds, or `never`");
+        }
+    }
     if template.backend_type() == Some(BackendKind::Registry) {
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
         let bad = |why: String| ConfigureError::BadReference { text: text.clone(), why };

@@ -53,7 +53,11 @@ async fn daemon_learns_containers_and_limits() {
         expect(&client, Limits::NONE, 2).await;
 
         // A successor is told everything, whatever it inherits.
-        let wrong = CacheChange { limits: Some(Limits::default()), containers: [(mountpoint.to_owned(), 9)].into() };
+        let wrong = CacheChange {
+            limits: Some(Limits::default()),
+            containers: [(mountpoint.to_owned(), 9)].into(),
+            ..CacheChange::default()
+        };
         client.change_cache(&wrong).await.expect("changed");
         signal(fixture.nydusds()[0], Signal::SIGKILL);
         expect(&client, Limits::NONE, 2).await;
@@ -89,9 +93,15 @@ async fn metrics_show_evictions_and_quota() {
     fixture.start().await;
     let image = pull(&mut fixture, &golden, "one").await;
     golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
+    let complete = async || {
+        let text = metrics(&system).await;
+        text.lines().find(|line| line.starts_with("nydusd_image_complete{image=")).and_then(|line| line.chars().last())
+    };
+    assert_eq!(complete().await, Some('1'));
     let client = Client::new(fixture.root().join("socket/shared/api.sock"));
     assert!(client.prune_cache(&Prune::default()).await.expect("pruned").freed > 0);
     let evicted = client.cache().await.expect("reported").directories[0].evicted_bytes;
+    assert_eq!(complete().await, Some('0'));
 
     let text = metrics(&system).await;
     for sample in [

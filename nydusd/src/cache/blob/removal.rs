@@ -30,7 +30,7 @@ impl BlobCache {
         // A foreign change must not be taken for this one.
         self.is_intact();
         let (freed, is_idle) = self.exclusively(|layouts| {
-            let Some(file) = self.file() else { return Ok((0, false)) };
+            let Some(file) = self.file().filter(|file| !file.is_exported()) else { return Ok((0, false)) };
             let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
             let evicted = evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect();
             self.punch(&file, layouts, evicted, unlisted).map(|freed| (freed, layouts.is_empty()))
@@ -104,7 +104,7 @@ impl BlobCache {
         if suspects.is_empty() {
             return Ok(verified);
         }
-        self.exclusively(|layouts| {
+        let is_exported = self.exclusively(|layouts| {
             // Some may just have been evicted.
             let is_corrupt =
                 |record: &Record| suspects.contains_key(&record.plain.start) && file.holds(record) == Some(false);
@@ -113,10 +113,20 @@ impl BlobCache {
             let lose =
                 |chunk: &nydus_rafs::Chunk| ranges::overlaps(&corrupt, &chunk.plain).then_some(ChunkState::Absent);
             self.reset(layouts, lose, || ());
-            self.punch(&file, layouts, corrupt, 0)
+            if file.is_exported() { Ok(true) } else { self.punch(&file, layouts, corrupt, 0).map(|_| false) }
         })?;
+        if is_exported {
+            self.abandon(&file);
+        }
         self.seal();
         Ok(verified)
+    }
+
+    /// Leaves an exported file that would have to change to its mounts. The next write creates a new one.
+    pub(super) fn abandon(&self, file: &CacheFile) {
+        tracing::warn!(blob = %self.blob, "an EROFS mount has a cache file with corrupt or conflicting chunks; starting a new file: recreate its containers");
+        file.unlink();
+        self.release_if_deleted();
     }
 
     /// Deletes the blob's `files`; reads go on.

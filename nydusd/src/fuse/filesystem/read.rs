@@ -69,7 +69,7 @@ impl Filesystem {
         if range.start == 0 {
             loaded.prefetcher.on_open(ino);
         }
-        let (runs, mut may_wait, mut filled) = (runs(&loaded, ino, range)?, Some(may_wait), 0_usize);
+        let (runs, mut may_wait, mut filled) = (runs(&loaded, ino, range.clone())?, Some(may_wait), 0_usize);
         for (blob, plain) in &runs {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
@@ -77,6 +77,9 @@ impl Filesystem {
                 let deadline = instance.spec().config.request_deadline();
                 if may_wait.take().is_some_and(|may_wait| !may_wait(deadline, are_local(&runs))) {
                     return Ok(None);
+                }
+                if !blob.is_local(plain) {
+                    loaded.prefetcher.on_wait(ino, range.start + filled as u64);
                 }
                 self.runtime.block_on(blob.read(part, plain.start))?;
             }

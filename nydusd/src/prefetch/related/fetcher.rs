@@ -24,6 +24,8 @@ pub(crate) enum Relation {
     Package,
     /// Packages beside those that were read.
     Siblings,
+    /// Programs that another names.
+    Helpers,
 }
 
 /// From its first fetch until it is dropped, read-ahead stops soon after the end of a file.

@@ -1,4 +1,4 @@
-//! Indexes an image's libraries by name, and its modules by package.
+//! Indexes an image's libraries and programs by name, and its other files by package.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -27,6 +27,8 @@ pub(super) enum Language {
     Php,
     Perl,
     Java,
+    /// Any other files with one extension, by its checksum.
+    Other(u32),
 }
 
 impl Language {
@@ -58,14 +60,18 @@ pub(super) struct Index {
     library_directories: HashMap<Ino, Ino>,
     /// The file name that a library's symbolic link leads to.
     links: HashMap<OsString, OsString>,
+    /// By name, the one nearest to the root.
+    programs: HashMap<OsString, Ino>,
+    /// The same as `links`, for the directories of programs.
+    program_links: HashMap<OsString, OsString>,
 }
 
 impl Index {
     /// Walks the tree. Blocks.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
         let (mut index, root, mut left) = (Self::default(), bootstrap.root(), MAX_ENTRIES);
-        let (mut todo, mut seen) = (VecDeque::from([(root, root)]), HashSet::from([root]));
-        while let Some((directory, package)) = todo.pop_front() {
+        let (mut todo, mut seen) = (VecDeque::from([(root, root, false)]), HashSet::from([root]));
+        while let Some((directory, package, is_bin)) = todo.pop_front() {
             for entry in bootstrap.entries(directory, 0)?.take(left) {
                 let entry = entry?;
                 left -= 1;
@@ -73,18 +79,19 @@ impl Index {
                 let is_library = name.split('.').skip(1).any(|part| part == "so") || C_RUNTIME.contains(&name);
                 match entry.kind {
                     Kind::Directory if !seen.insert(entry.ino) => {}
-                    Kind::Directory if name == "__pycache__" => todo.push_back((entry.ino, package)),
+                    Kind::Directory if name == "__pycache__" => todo.push_back((entry.ino, package, false)),
                     Kind::Directory => {
-                        todo.push_back((entry.ino, entry.ino));
+                        todo.push_back((entry.ino, entry.ino, name == "bin" || name == "sbin"));
                         index.parents.insert(entry.ino, package);
                         if !UNIMPORTED.contains(&name) {
                             index.subdirectories.entry(package).or_default().push(entry.ino);
                         }
                     }
-                    Kind::Symlink if is_library => {
+                    Kind::Symlink if is_library || is_bin => {
                         let target = bootstrap.readlink(entry.ino)?;
                         if let Some(target) = Path::new(&target).file_name().filter(|target| *target != name) {
-                            index.links.entry(name.into()).or_insert_with(|| target.to_owned());
+                            let links = if is_library { &mut index.links } else { &mut index.program_links };
+                            links.entry(name.into()).or_insert_with(|| target.to_owned());
                         }
                     }
                     Kind::Regular => {
@@ -92,7 +99,16 @@ impl Index {
                             index.libraries.entry(name.into()).or_default().push(entry.ino);
                             index.library_directories.insert(entry.ino, directory);
                         }
-                        if let Some(language) = Language::of(name) {
+                        let mut language = Language::of(name);
+                        if language.is_none() && !is_library {
+                            if bootstrap.attr(entry.ino)?.permissions & 0o111 != 0 {
+                                index.programs.entry(name.into()).or_insert(entry.ino);
+                            } else if directory != root {
+                                let extension = name.rsplit_once('.').unwrap_or_default().1;
+                                language = Some(Language::Other(crc32c::crc32c(extension.as_bytes())));
+                            }
+                        }
+                        if let Some(language) = language {
                             index.modules.entry((package, language)).or_default().push(entry.ino);
                             index.packages.insert(entry.ino, (package, language));
                         }
@@ -102,7 +118,8 @@ impl Index {
             }
         }
         // Compiled modules were found after their sources, but are the ones that are read.
-        index.modules.values_mut().for_each(|modules| modules.reverse());
+        let compiled = index.modules.iter_mut().filter(|((_, language), _)| !matches!(language, Language::Other(_)));
+        compiled.for_each(|(_, modules)| modules.reverse());
         Ok(index)
     }
 
@@ -118,6 +135,12 @@ impl Index {
         found.iter().find(|file| self.library_directories.get(file) == directory).or(found.first()).copied()
     }
 
+    /// Finds a program by its file name, or that of a link to it.
+    pub(super) fn program(&self, name: &OsStr) -> Option<Ino> {
+        let names = std::iter::successors(Some(name), |name| self.program_links.get(*name).map(OsString::as_os_str));
+        names.take(MAX_LINKS + 1).find_map(|name| self.programs.get(name)).copied()
+    }
+
     pub(super) fn c_runtime(&self) -> impl Iterator<Item = Ino> {
         C_RUNTIME.iter().filter_map(|name| self.library(OsStr::new(name), None))
     }
@@ -127,7 +150,10 @@ impl Index {
     }
 
     pub(super) fn parent_of(&self, (directory, language): Package) -> Option<Package> {
-        Some((*self.parents.get(&directory)?, language))
+        let mut above = std::iter::successors(self.parents.get(&directory), |directory| self.parents.get(directory));
+        let parent = *above.next()?;
+        // Only an extension relates such files, which says little for `/` or `/usr`.
+        (!matches!(language, Language::Other(_)) || above.nth(1).is_some()).then_some((parent, language))
     }
 
     /// Lists the modules of a package, breadth first.

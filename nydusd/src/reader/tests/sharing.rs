@@ -105,6 +105,27 @@ fn second_process_gets_separate_copy() {
 }
 
 #[test]
+fn successor_takes_back_its_separate_copy() {
+    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let start = || Fixture::new(dir.path(), exact(), Fake::default());
+    let (a, b) = (start(), start());
+    let (one, two) = (a.open(&sample), b.open(&sample));
+    sample.check(&two, 0..sample.len());
+    a.kill(vec![one]);
+    // A real kill would not delete the copy.
+    let copy = dir.path().join(&two.file_names()[0]);
+    std::fs::hard_link(&copy, dir.path().join("data")).unwrap();
+    let map = copy.to_string_lossy().replace(".blob.data", ".chunk_map");
+    std::fs::hard_link(&map, dir.path().join("map")).unwrap();
+    b.kill(vec![two]);
+    std::fs::rename(dir.path().join("data"), copy).unwrap();
+    std::fs::rename(dir.path().join("map"), map).unwrap();
+    let successor = start();
+    sample.check(&successor.open(&sample), 0..sample.len());
+    assert_eq!(successor.requests(), 0);
+}
+
+#[test]
 fn lock_of_dying_process_is_awaited() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();

@@ -185,6 +185,9 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
     Ok(Pruned { freed, kept })
 }
 
+/// Kept blobs that are named for each reason.
+const MAX_LISTED: usize = 10;
+
 fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<u64>) -> Outcome {
     let mut users: BTreeMap<&String, u64> = BTreeMap::new();
     shared.values().for_each(|image| *users.entry(image).or_default() += 1);
@@ -192,7 +195,12 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
         users.iter().map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob"))).collect();
     let mut caches = Vec::new();
     for progress @ Progress { cache: Cache { kind, path, .. }, freed, kept, errors, .. } in all {
-        lines.extend(kept.iter().map(|(blob, reason)| format!("{kind}: kept blob {blob:.12}: {reason}")));
+        let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+        kept.iter().for_each(|(blob, reason)| by_reason.entry(reason).or_default().push(blob));
+        for (reason, blobs) in by_reason {
+            lines.extend(blobs.iter().take(MAX_LISTED).map(|blob| format!("{kind}: kept blob {blob:.12}: {reason}")));
+            lines.extend((blobs.len() > MAX_LISTED).then(|| format!("{kind}: and {} more", blobs.len() - MAX_LISTED)));
+        }
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));
         lines.push(format!("{kind}: freed {}, {} left", Size(*freed), Size(progress.used())));
         caches.push(json!({

@@ -44,6 +44,8 @@ pub(super) struct Image {
     pub(super) blobs: BTreeSet<String>,
     /// Plain bytes, if it is mounted.
     pub(super) size: Option<u64>,
+    /// Whether nydusd has all of it; `None` if it is unknown.
+    pub(super) complete: Option<bool>,
     /// `None` if it is unknown.
     pub(super) containers: Option<u32>,
     /// The snapshot keys of its containers.
@@ -231,6 +233,7 @@ impl Survey {
             digests,
             blobs,
             size: None,
+            complete: None,
             containers: Some(containers.len() as u32),
             snapshots: containers,
         }));
@@ -283,7 +286,7 @@ impl Survey {
 
     /// Adds one daemon's view of a directory.
     fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport) {
-        let DirectoryReport { path, limits, disk, used, blobs, images, .. } = directory;
+        let DirectoryReport { path, limits, disk, used, blobs, images, complete, .. } = directory;
         let mut server = Server { client: Client::new(socket).with_timeout(Duration::MAX), blobs: BTreeSet::new() };
         for (mountpoint, mounted) in images {
             // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
@@ -295,6 +298,7 @@ impl Survey {
                 self.images.len() - 1
             });
             self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
+            self.images[at].complete = complete.get(&mountpoint).copied();
             self.images[at].blobs.extend(mounted.blobs.keys().cloned());
             server.blobs.extend(mounted.blobs.into_keys());
         }

@@ -1,0 +1,130 @@
+//! Decides when an image is fetched whole, and knows whether it is.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nydus_registry::text;
+use tokio::sync::Semaphore;
+
+use super::{Instance, Loaded, lock};
+use crate::fetch::blocking;
+use crate::prefetch::completion;
+
+/// The longest time between two looks at whether containers run.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest pause after an attempt has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The time for which containers have used an image without a break.
+#[derive(Debug, Default)]
+pub(super) struct UseTimer {
+    /// Replaces the configured time.
+    changed_after: Option<Option<u32>>,
+    due: Option<Instant>,
+    next_sample: Option<Instant>,
+    is_running: bool,
+    has_failed: bool,
+}
+
+impl UseTimer {
+    /// Returns whether the image has been used for `after`, and a random half of that: the nodes of a rollout must not start together.
+    fn is_due(&mut self, now: Instant, after: Duration, is_used: impl FnOnce() -> bool) -> bool {
+        if self.is_running || self.next_sample.is_some_and(|next| now < next) {
+            return false;
+        }
+        self.next_sample = Some(now + SAMPLE_INTERVAL.min(after / 8));
+        let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
+        self.due = is_used().then(|| self.due.unwrap_or_else(|| now + delay()));
+        self.is_running = self.due.take_if(|due| *due <= now).is_some();
+        self.is_running
+    }
+}
+
+impl Instance {
+    /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
+    pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
+        let runtime = &self.store.context.runtime;
+        let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
+        let Some(after) = after.filter(|_| !lock(&self.progress).completed) else { return };
+        let is_used = || self.containers().is_none_or(|containers| containers > 0 && has_overlay());
+        if self.store.context.dir.keeps_files()
+            && lock(&self.use_timer).is_due(now, Duration::from_secs(after.into()), is_used)
+        {
+            runtime.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
+        }
+    }
+
+    /// Applies a changed template. A completion that has begun goes on.
+    pub(crate) fn set_complete_after(&self, seconds: Option<u32>) {
+        let timer = &mut *lock(&self.use_timer);
+        if timer.changed_after.replace(seconds).unwrap_or(self.extensions.complete_after) != seconds {
+            (timer.due, timer.next_sample) = (None, None);
+        }
+    }
+
+    async fn complete(self: Arc<Self>) {
+        /// Each counts on the free room that it has found.
+        static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+        let (_permit, began, instance) = (ONE_AT_A_TIME.acquire().await, Instant::now(), self.clone());
+        let fetch = async {
+            let loaded = blocking(move || instance.load()).await.ok_or_else(|| "nydusd is stopping".to_owned())?;
+            let loaded = loaded.map_err(|error| error.to_string())?;
+            let blobs: Vec<_> = loaded.fetchers().cloned().collect();
+            let outcome = completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await;
+            outcome.map_err(|error| text::report(&error))?;
+            // A power cut or a kill then costs no verification.
+            blocking(move || blobs.iter().filter_map(|blob| blob.try_cached()).for_each(|cached| cached.seal())).await;
+            Ok::<_, String>(())
+        };
+        let (outcome, mountpoint) = (fetch.await, self.mountpoint());
+        lock(&self.progress).completed = outcome.is_ok();
+        let has_failed = lock(&self.use_timer).has_failed;
+        match &outcome {
+            Ok(()) => tracing::info!(mountpoint, took = ?began.elapsed(), "image complete"),
+            Err(error) if has_failed => tracing::debug!(mountpoint, error, "cannot complete the image yet"),
+            Err(error) => {
+                tracing::warn!(mountpoint, error, "cannot complete the image; it stays lazy until a retry succeeds");
+            }
+        }
+        let timer = &mut *lock(&self.use_timer);
+        (timer.next_sample, timer.is_running, timer.has_failed) = (Some(Instant::now() + RETRY_DELAY), false, true);
+    }
+
+    /// Returns whether the cache has every chunk. An idle image counts as complete until its files shrink. Blocks briefly.
+    pub(crate) fn is_complete(&self) -> bool {
+        match self.loaded() {
+            Some(loaded) => loaded.is_complete(),
+            None => self.progress().complete_size.is_some_and(|size| self.allocated() >= size),
+        }
+    }
+
+    /// Called when the image is unloaded.
+    pub(super) fn note_completeness(&self, loaded: &Loaded) {
+        let size = loaded.is_complete().then(|| self.allocated());
+        lock(&self.progress).complete_size = size;
+    }
+
+    fn allocated(&self) -> u64 {
+        self.blob_sizes().map(|(blob, _)| self.store.context.dir.allocated(blob)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the second at which an image with this use is due.
+    fn due(is_used: impl Fn(u64) -> bool) -> Option<u64> {
+        let (mut timer, start, after) = (UseTimer::default(), Instant::now(), Duration::from_secs(300));
+        (0..5000).find(|&second| timer.is_due(start + Duration::from_secs(second), after, || is_used(second)))
+    }
+
+    #[test]
+    fn only_lasting_use_is_due_at_a_random_time() {
+        let times: Vec<u64> = (0..50).filter_map(|_| due(|second| second >= 100)).collect();
+        assert!(times.len() == 50 && times.iter().all(|time| (400..=560).contains(time)), "{times:?}");
+        assert!(times.iter().any(|time| *time != times[0]));
+        assert_eq!(due(|second| second % 300 < 280), None, "jobs that follow each other");
+    }
+}

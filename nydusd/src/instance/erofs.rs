@@ -1,0 +1,101 @@
+//! Mounts a complete image as EROFS, on its bootstrap and its cache files.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nydus_rafs::{FormatError, Kind};
+use nydus_registry::text;
+
+use super::{Instance, Loaded, lock};
+use crate::api::erofs::ErofsState;
+use crate::cache::CachedBlob;
+use crate::fetch::{FetchPriority, blocking};
+use crate::sys::{erofs, mount};
+
+/// A container waits this long for the checks and the mount, which then go on without it.
+const PATIENCE: Duration = Duration::from_millis(300);
+
+impl Instance {
+    /// Mounts the image at `target` unless it is there already, on the same cache files.
+    pub(crate) async fn mount_erofs(self: Arc<Self>, target: PathBuf) -> ErofsState {
+        let instance = self.clone();
+        let loaded = match blocking(move || instance.load()).await {
+            Some(Ok(loaded)) if loaded.is_complete() => loaded,
+            _ => return ErofsState::Incomplete,
+        };
+        let work = self.stop.clone().run_until_cancelled_owned(async move {
+            let _alone = self.erofs_lock.lock().await;
+            // Hashes the chunks that an unclean stop has left unverified.
+            for (blob, cached) in loaded.fetchers().filter_map(|blob| Some((blob, blob.try_cached()?))) {
+                let verified = blob.prefetch(cached.all(), 1 << 20, FetchPriority::Completion).await;
+                verified.map_err(|error| io::Error::other(text::report(&error)))?;
+            }
+            let instance = self.clone();
+            blocking(move || instance.attach(&loaded, &target)).await.ok_or(io::ErrorKind::Interrupted)?
+        });
+        match tokio::time::timeout(PATIENCE, tokio::spawn(work)).await {
+            Ok(Ok(Some(Ok(())))) => ErofsState::Mounted,
+            Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::WouldBlock => ErofsState::Incomplete,
+            Ok(Ok(Some(Err(error)))) => ErofsState::Refused(error.to_string()),
+            Ok(Err(panic)) => ErofsState::Refused(panic.to_string()),
+            Ok(Ok(None)) | Err(_) => ErofsState::Verifying,
+        }
+    }
+
+    fn attach(&self, loaded: &Loaded, target: &Path) -> io::Result<()> {
+        /// The share of exported files is measured with those of one mount at a time.
+        static EXPORTING: Mutex<()> = Mutex::new(());
+        let (image, dir) = (self.summary.fingerprint.number(), &self.store.context.dir);
+        let blobs: Vec<&CachedBlob> = loaded.fetchers().filter_map(|blob| blob.try_cached()).collect();
+        if mount::mounted(target)?.is_some() && blobs.iter().all(|blob| blob.is_exported_for(image)) {
+            // The limits may have fallen. The mount then ends with its containers.
+            return dir.check_exported_share();
+        }
+        let bootstrap = self.residency.bootstrap_file().map_err(io::Error::other)?;
+        if loaded.bootstrap.version() != 6 || bootstrap.metadata()?.len() != loaded.bootstrap.bytes().len() as u64 {
+            return Err(io::Error::other("it needs a separate RAFS v6 bootstrap: convert the image again"));
+        }
+        if !dir.verifies() {
+            return Err(io::Error::other("`skip_verification` is set"));
+        }
+        if !has_only_verified_chunks(loaded, &blobs).map_err(io::Error::other)? {
+            return Err(io::Error::other("a file has bytes without a chunk digest: convert the image again"));
+        }
+        blobs.iter().for_each(|blob| blob.seal());
+        let _alone = lock(&EXPORTING);
+        let files = blobs.iter().map(|blob| blob.export(image)).collect::<io::Result<Vec<_>>>()?;
+        dir.check_exported_share()?;
+        erofs::attach(&bootstrap, &files, target)?;
+        tracing::info!(mountpoint = self.mountpoint(), target = %target.display(), "mounted as EROFS");
+        Ok(())
+    }
+}
+
+/// EROFS would serve any other bytes too. The table of a blob may also list chunks of deleted files, which have no digests.
+fn has_only_verified_chunks(loaded: &Loaded, blobs: &[&CachedBlob]) -> Result<bool, FormatError> {
+    let bootstrap = &loaded.bootstrap;
+    let (mut todo, mut seen) = (vec![bootstrap.root()], HashSet::from([bootstrap.root()]));
+    while let Some(ino) = todo.pop() {
+        let attr = bootstrap.attr(ino)?;
+        if attr.kind == Kind::Directory {
+            for entry in bootstrap.entries(ino, 0)? {
+                todo.extend(Some(entry?.ino).filter(|child| seen.insert(*child)));
+            }
+        } else if attr.kind == Kind::Regular {
+            for extent in bootstrap.extents(ino, 0..attr.size)? {
+                let extent = extent?;
+                let is_verified = |CachedBlob { layout, .. }: &&CachedBlob| {
+                    layout.outside(&extent.plain).is_none()
+                        && layout.covering(&extent.plain).all(|at| layout.chunk(at).digest.is_some())
+                };
+                if !blobs.get(usize::from(extent.blob)).is_some_and(is_verified) {
+                    return Ok(false);
+                }
+            }
+        }
+    }
+    Ok(true)
+}

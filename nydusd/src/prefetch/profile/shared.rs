@@ -1,0 +1,68 @@
+//! Exchanges profiles with the cluster, through the mirror.
+//!
+//! The cluster's profile is kept in a file of its own, so that no other caller of a mirror can displace what this node has recorded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nydus_rafs::BlobId;
+use nydus_registry::Route;
+
+use super::{Profiles, Run, decode, encode, with_run};
+use crate::fetch::blocking;
+use crate::prefetch::Image;
+
+/// For one exchange. No start waits for it.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the name under which the cluster's profile of a repository is kept.
+pub(super) fn name(repository: &str) -> String {
+    format!("{repository}, shared")
+}
+
+/// The profile of one repository in the cluster.
+#[derive(Debug)]
+pub(crate) struct SharedProfile {
+    route: Route,
+    /// Authorizes the requests.
+    blob: BlobId,
+}
+
+impl SharedProfile {
+    pub(crate) fn of(image: &Image) -> Option<Self> {
+        Some(Self { route: image.route.clone(), blob: image.blobs.first()?.id().clone() })
+    }
+
+    /// Returns `None` unless there is a mirror that shares profiles.
+    async fn runs(&self) -> Option<Vec<Run>> {
+        match tokio::time::timeout(TIMEOUT, self.route.shared_profile(&self.blob)).await {
+            Ok(Ok(bytes)) => Some(decode(&bytes?).unwrap_or_default()),
+            failure => {
+                tracing::debug!(?failure, "the mirror has not sent a startup profile");
+                None
+            }
+        }
+    }
+
+    /// Adds a run, unless the cluster knows its chunks. Between nodes, the last writer wins.
+    pub(crate) async fn add(&self, run: Run) {
+        let Some(runs) = self.runs().await.and_then(|runs| with_run(runs, run)) else { return };
+        let outcome = tokio::time::timeout(TIMEOUT, self.route.share_profile(&self.blob, encode(&runs).into())).await;
+        tracing::debug!(?outcome, "startup profile sent to the mirror");
+    }
+}
+
+/// Saves the cluster's profile; returns whether it has chunks that were in none here.
+pub(crate) async fn learn(image: &Arc<Image>) -> bool {
+    let Some((profiles, shared)) = image.profiles().zip(SharedProfile::of(image)) else { return false };
+    let Some(runs) = shared.runs().await.filter(|runs| !runs.is_empty()) else { return false };
+    let repository = image.route.place();
+    blocking(move || save(&profiles, &repository, &runs)).await.unwrap_or(false)
+}
+
+fn save(profiles: &Profiles, repository: &str, runs: &[Run]) -> bool {
+    let known = profiles.ranks(repository);
+    let is_news = runs.iter().flatten().any(|chunk| !known.contains_key(chunk));
+    let write = || profiles.write(&name(repository), runs);
+    is_news && write().inspect_err(|error| tracing::debug!(%error, "cannot save the cluster's startup profile")).is_ok()
+}

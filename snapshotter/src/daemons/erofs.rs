@@ -1,0 +1,195 @@
+//! EROFS mounts of complete images. nydusd makes them, and they are unmounted here when no container needs them.
+//!
+//! An overlay keeps its own reference, so an unmount never affects a running container.
+
+use std::collections::{HashMap, HashSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, umount2};
+use nydus_registry::private;
+use nydusd::api::client::ClientError;
+use nydusd::api::erofs::{ErofsRequest, ErofsState};
+use nydusd::fuse::owners::Owners;
+
+use super::{Daemons, Inner, Lower, Owner};
+use crate::labels::{self, IdMap};
+use crate::meta::Record;
+use crate::mountinfo::is_mounted;
+use crate::status::SnapshotError;
+
+/// A mount stays this long after its last container, with its page cache. Its cache files cannot be evicted meanwhile.
+const LINGER: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// nydusd may have to load an idle image.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct ErofsMounts {
+    /// When each directory was last needed. Locked while one is unmounted.
+    needed: Mutex<HashMap<PathBuf, Instant>>,
+    logged: Mutex<HashSet<String>>,
+}
+
+impl ErofsMounts {
+    fn needed(&self) -> MutexGuard<'_, HashMap<PathBuf, Instant>> {
+        self.needed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn log_refusal(&self, image: u64, reason: String) {
+        if self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.clone()) {
+            tracing::warn!(image, reason, "no EROFS mount; such images stay on FUSE");
+        }
+    }
+}
+
+impl Daemons {
+    /// Returns the EROFS mount of the image `record`, and the owner of its root; `None` if a container is to use FUSE.
+    pub(crate) async fn erofs_lower(
+        &self,
+        record: &Record,
+        map: Option<&IdMap>,
+    ) -> Result<Option<(Owner, Lower)>, SnapshotError> {
+        let (inner, image, extensions) = (&self.inner, record.id, self.inner.template.extensions());
+        if !extensions.erofs {
+            return Ok(None);
+        }
+        let target = inner.layout.erofs().join(image.to_string());
+        let found = {
+            let target = target.clone();
+            inner.blocking(move |inner| Ok(inner.reserve(&target))).await?
+        };
+        let lower = match found {
+            Ok(was_mounted) if self.has_erofs(record, &target, was_mounted).await? => {
+                let map = map.cloned();
+                inner.blocking(move |inner| Ok(inner.mapped(image, target, map.as_ref()))).await?
+            }
+            Ok(_) => return Ok(None),
+            Err(error) => Err(error),
+        };
+        let lower = lower.map_err(|error| inner.erofs.log_refusal(image, error.to_string())).ok();
+        Ok(lower
+            .map(|(owner, directory)| (owner, Lower { directory, xino: !extensions.small_inode_numbers, empty: None })))
+    }
+
+    /// Asks nydusd, which knows whether the files are still good. An existing mount needs no answer.
+    async fn has_erofs(&self, record: &Record, target: &Path, was_mounted: bool) -> Result<bool, SnapshotError> {
+        let (inner, image) = (&self.inner, record.id);
+        if !was_mounted {
+            self.serve(record).await?;
+        }
+        let Some(daemon) = inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else {
+            return Ok(was_mounted);
+        };
+        let request = ErofsRequest { mountpoint: daemon.path_of(image), target: target.to_owned() };
+        let reason = match daemon.client().with_timeout(TIMEOUT).mount_erofs(&request).await {
+            Ok(ErofsState::Mounted) => return Ok(true),
+            Ok(ErofsState::Incomplete | ErofsState::Verifying) => return Ok(false),
+            Ok(ErofsState::Refused(reason)) => reason,
+            Err(ClientError::Refused { status, .. }) if status == 404 => "nydusd is outdated".to_owned(),
+            Err(error) => {
+                tracing::debug!(image, %error, "nydusd did not answer about EROFS");
+                return Ok(was_mounted);
+            }
+        };
+        inner.erofs.log_refusal(image, reason);
+        Ok(false)
+    }
+}
+
+impl Inner {
+    /// Keeps a mountpoint from the sweep for a while, and returns whether it is mounted. Blocks.
+    fn reserve(&self, directory: &Path) -> io::Result<bool> {
+        self.erofs.needed().insert(directory.to_owned(), Instant::now());
+        private::create_dir(directory).and_then(|()| is_mounted(directory))
+    }
+
+    /// Returns the root's owner and the directory for a container. Blocks.
+    fn mapped(&self, image: u64, plain: PathBuf, map: Option<&IdMap>) -> io::Result<(Owner, PathBuf)> {
+        let root = fs::metadata(&plain)?;
+        let Some(map) = map else { return Ok(((root.uid(), root.gid()), plain)) };
+        let (owners, directory) = self.view(image, map).ok_or_else(|| io::Error::other("too many ID ranges"))?;
+        // nydusd mounts anew after it has replaced a cache file.
+        if !self.reserve(&directory)? || fs::metadata(&directory)?.dev() != root.dev() {
+            owners.mount(&plain, &directory).map_err(|error| io::Error::other(format!("cannot map IDs: {error}")))?;
+        }
+        Ok(((root.uid(), root.gid()), directory))
+    }
+
+    fn view(&self, image: u64, map: &IdMap) -> Option<(Owners, PathBuf)> {
+        let owners = Owners::parse(&map.users, &map.groups)?;
+        let directory = self.layout.erofs().join(owners.name_of(&image.to_string())?);
+        Some((owners, directory))
+    }
+
+    /// Unmounts unused images until the snapshotter stops.
+    pub(super) async fn keep_sweeping_erofs(self: Arc<Self>) {
+        while self.closing.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+            self.sweep_erofs().await;
+        }
+    }
+
+    pub(super) async fn sweep_erofs(self: &Arc<Self>) {
+        if let Err(error) = self.blocking(|inner| inner.unmount_erofs(|image| inner.directories_in_use(image))).await {
+            tracing::warn!(error = error.full_text(), "cannot unmount unused EROFS mounts");
+        }
+    }
+
+    /// Returns the mounts that an image's containers may need; `None` if the image is gone.
+    fn directories_in_use(&self, image: u64) -> Result<Option<HashSet<PathBuf>>, SnapshotError> {
+        let mut directories = HashSet::new();
+        for key in self.meta.containers(&[image])?.concat() {
+            // It may just have been removed.
+            let Some(record) = self.meta.stat(&key).ok().filter(|it| self.layout.erofs_mark(it.id).exists()) else {
+                continue;
+            };
+            let map = labels::parse(&record.labels).ok().and_then(|layer| layer.id_map);
+            directories.insert(self.layout.erofs().join(image.to_string()));
+            directories.extend(map.and_then(|map| self.view(image, &map)).map(|(_, directory)| directory));
+        }
+        Ok(self.meta.by_id(image)?.map(|_| directories))
+    }
+
+    /// Unmounts what `in_use` has not listed for a while, and at once the images for which it has no list. Blocks.
+    pub(super) fn unmount_erofs(
+        &self,
+        in_use: impl Fn(u64) -> Result<Option<HashSet<PathBuf>>, SnapshotError>,
+    ) -> Result<(), SnapshotError> {
+        let mut images = HashMap::new();
+        // The directory exists only where the key was ever set.
+        for entry in fs::read_dir(self.layout.erofs()).into_iter().flatten().flatten() {
+            let (name, directory) = (entry.file_name(), entry.path());
+            let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else { continue };
+            if let std::collections::hash_map::Entry::Vacant(unknown) = images.entry(image) {
+                unknown.insert(in_use(image)?);
+            }
+            let mut needed = self.erofs.needed();
+            let last = needed.entry(directory.clone()).or_insert_with(Instant::now);
+            match &images[&image] {
+                Some(used) if used.contains(&directory) => *last = Instant::now(),
+                Some(_) if last.elapsed() < LINGER => {}
+                _ => {
+                    unmount_all(&directory).map_err(SnapshotError::io("unmounting", &directory))?;
+                    needed.remove(&directory);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The directory goes too, so that a late overlay fails instead of finding it empty.
+fn unmount_all(directory: &Path) -> io::Result<()> {
+    loop {
+        match umount2(directory, MntFlags::MNT_DETACH) {
+            Ok(()) => {}
+            Err(Errno::EINVAL) => return fs::remove_dir(directory),
+            Err(Errno::ENOENT) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! What lies below a container: its image on FUSE or EROFS, and the owner of its root.
+//!
+//! overlayfs records a file handle of the origin with each copy-up. FUSE rejects those of EROFS, but EROFS would take those of FUSE for its
+//! own. So a container that has been on FUSE stays there.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::{fs, io};
+
+use super::mounts::Chain;
+use super::{Inner, Owner, Result, Snapshots};
+use crate::daemons::Lower;
+use crate::labels::Layer;
+use crate::meta::Record;
+use crate::status::SnapshotError;
+
+impl Snapshots {
+    /// Mounts `image` if necessary, and returns the owner of its root.
+    pub(super) async fn serve(
+        &self,
+        image: u64,
+        ancestors: &[Record],
+        layer: &Layer,
+        may_use_erofs: bool,
+    ) -> Result<(Owner, Lower)> {
+        let (daemons, map) = (&self.inner.daemons, layer.id_map.as_ref());
+        let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
+        if may_use_erofs && let Some(lower) = daemons.erofs_lower(record, map).await? {
+            return Ok(lower);
+        }
+        let owner = daemons.serve(record).await?;
+        Ok((owner, daemons.lower(image, map, ancestors[0].id != image).await?))
+    }
+}
+
+impl Inner {
+    /// Records whether a snapshot is on EROFS.
+    pub(super) fn mark_lower(&self, id: u64, lower: Option<&Lower>) -> Result<()> {
+        let mark = self.layout.erofs_mark(id);
+        match lower.map(|lower| (lower.directory.starts_with(self.layout.erofs()), mark.exists())) {
+            Some((true, false)) => {
+                nydus_registry::private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
+            }
+            Some((false, true)) => fs::remove_file(&mark).map_err(SnapshotError::io("removing", &mark)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
+    /// topmost local layer, or else of the image.
+    pub(super) fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
+        if let Some(map) = &layer.id_map {
+            return Ok(Some((map.root_user, map.root_group)));
+        }
+        let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else { return Ok(served) };
+        match fs::metadata(&below) {
+            Ok(found) => Ok(Some((found.uid(), found.gid()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotError::Image(format!(
+                "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
+                below.display()
+            ))),
+            Err(error) => Err(SnapshotError::io("inspecting", &below)(error)),
+        }
+    }
+}
