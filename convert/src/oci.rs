@@ -41,6 +41,10 @@ pub mod names {
     pub const ANNOTATION_REF: &str = "containerd.io/snapshot/nydus-ref";
     /// Marks the bootstrap layer.
     pub const ANNOTATION_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
+    /// On the bootstrap layer, from [`LABEL_COMPLETE_AFTER`]: overrides `complete_after`.
+    pub(crate) const ANNOTATION_COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
+    /// containerd warns of labels of an image in its own namespace.
+    pub(crate) const LABEL_COMPLETE_AFTER: &str = "shoal.complete-after";
     /// On the bootstrap layer: the ID of the prefetch blob.
     pub const ANNOTATION_PREFETCH_BLOB: &str = "containerd.io/snapshot/nydus-separated-blob-with-prefetch-files";
     /// RAFS version, on the bootstrap layer and the manifest.

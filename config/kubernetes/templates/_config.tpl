@@ -113,6 +113,7 @@ device:
       quota: {{ toJson .Values.cache.nydusdQuota }}
       {{- end }}
 enable_xattr: true
+complete_after: 300
 fs_prefetch: {enable: true, threads_count: 10, merging_size: 131072, prefetch_all: false}
 {{- end }}
 

@@ -34,6 +34,10 @@ impl Draft {
         let mut bootstrap = Descriptor::new(media_type, &format!("sha256:{}", bundle.digest), size);
         bootstrap.annotations.insert(names::ANNOTATION_BOOTSTRAP.into(), "true".into());
         bootstrap.annotations.insert(names::ANNOTATION_FS_VERSION.into(), version.number().to_string());
+        // containerd gives a snapshotter the annotations of layers, but not the labels of the configuration.
+        if let Some(value) = config["config"]["Labels"][names::LABEL_COMPLETE_AFTER].as_str() {
+            bootstrap.annotations.insert(names::ANNOTATION_COMPLETE_AFTER.into(), value.into());
+        }
         layers.push(bootstrap);
 
         extend_config(config, diff_ids, format!("sha256:{}", bundle.diff_id))?;
