@@ -1,11 +1,11 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,sources,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,bulk,cold,warm,conversion,swarm,crowds,sources,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -14,6 +14,7 @@
 //! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
 #![expect(clippy::print_stdout, reason = "prints results")]
 
+mod bulk;
 mod cold;
 mod conversion;
 mod cpu_steal;
@@ -69,8 +70,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 12] = [
+    const PARTS: [&str; 13] = [
         "starts",
+        "bulk",
         "cold",
         "warm",
         "conversion",
@@ -89,6 +91,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         bail!("`ONLY` names `{unknown}`; there are {}", PARTS.join(", "));
     }
     // These do not need the image, which takes a minute to build.
+    if parts.contains(&"bulk") {
+        bulk::run(fixture::rounds()?)?;
+    }
     if parts.contains(&"swarm") {
         swarm::run(fixture::rounds()?).await?;
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::node::runner::Runner;
-use nydus_tests::node::{Alternative, Node, Setup};
+use nydus_tests::node::{Alternative, Node, Setup, SwarmSettings};
 use nydus_tests::process::{self, run as run_command};
 use nydusd::api::Client;
 
@@ -21,7 +21,7 @@ enum Stack {
     Other,
     Direct,
     Mirror,
-    /// A mirror whose upstream is a node that has run the image.
+    /// The second node of a cluster whose first has run the image, and uploads at 1 Gbit/s.
     SecondNode,
 }
 
@@ -146,9 +146,12 @@ impl Trial<'_> {
             }
             Stack::Other => setup.alternative = self.other.cloned(),
             Stack::SecondNode => {
-                let first = neighbor.insert(Node::start(&dir.join("1"), &setup)?);
+                let member = SwarmSettings { upload_rate: 125_000_000, ..SwarmSettings::new(dir, &[])? };
+                setup.member = Some(SwarmSettings::new(dir, std::slice::from_ref(&member.listen))?);
+                let first =
+                    neighbor.insert(Node::start(&dir.join("1"), &Setup { member: Some(member), ..setup.clone() })?);
                 self.start(&fixture.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
-                setup.upstream_mirrors = vec![first.mirror_url.clone()];
+                first.mirror.wait_until(process::READY_TIMEOUT, || dir.join("1/p2p/documents").exists())?;
             }
             Stack::Direct | Stack::Mirror => {}
         }
@@ -158,6 +161,7 @@ impl Trial<'_> {
             run_command(Command::new("cp").arg("-r").arg(&self.learned.profiles).arg(dir.join("cache")))?;
         }
         let mut node = Node::start(&dir, &setup)?;
+        neighbor.iter().chain(neighbor.as_ref().map(|_| &node)).try_for_each(|node| node.wait_for_members(2))?;
         let runner = fixture.runner(&node.containerd, "nydus").await?;
         let traces = std::env::var_os("TRACES").filter(|_| case.stack != Stack::Other);
         if traces.is_some() {

@@ -1,4 +1,4 @@
-//! Directory walks and reads with warm caches, alternating between nydusd and containerd's overlayfs.
+//! Walks, reads and a start-up on a completely cached image, with a warm and a cold kernel: containerd's overlayfs, FUSE and EROFS in turn.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,9 +10,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
-use nydus_tests::node::Node;
 use nydus_tests::node::containerd::Containerd;
-use nydus_tests::process::run as run_command;
+use nydus_tests::node::{Node, Setup};
+use nydus_tests::process::{READY_TIMEOUT, run as run_command};
+use nydus_tests::scratch::mounts_below;
 
 use crate::fixture::{Fixture, Variant};
 use crate::series::Series;
@@ -23,17 +24,19 @@ const REPEATS: usize = 5;
 const LARGE: u64 = 1 << 20;
 
 type Measure = fn(&Files) -> Result<f64>;
-const MEASURES: [(&str, Measure); 5] = [
+const MEASURES: [(&str, Measure); 6] = [
     ("stat walk", walk),
     ("files under 1 MiB, read whole", read_small),
     ("files of 1 MiB and more, read in order", read_large),
     ("10,000 reads of 4 KiB at random", read_random),
     ("open, read 4 KiB, close: each file", open_each),
+    ("start-up", start_up),
 ];
 
 /// The files of a mount.
 struct Files {
     root: PathBuf,
+    command: Vec<String>,
     small: Vec<PathBuf>,
     large: Vec<PathBuf>,
 }
@@ -42,27 +45,48 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     let setup = fixture.setup();
     let plain = setup.plain_containerd(&fixture.dir("warm-plain")?)?;
     fixture.runner(&plain, "overlayfs").await?.pull(&fixture.throttled_name(Variant::Source)).await?;
-    let node = Node::start(&fixture.dir("warm-node")?, &setup)?;
-    fixture.runner(&node.containerd, "nydus").await?.pull(&fixture.throttled_name(Variant::Nydus)).await?;
-
-    let overlay = Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?;
-    let nydus = Mount::new(&node.containerd, "nydus", &fixture.dir("warm-nydus")?)?;
-    let (overlay, nydus) = (Files::of(&overlay.0)?, Files::of(&nydus.0)?);
-    ensure!(overlay.small.len() == nydus.small.len(), "the two mounts hold different files");
-    for (_, measure) in MEASURES {
-        measure(&overlay)?;
-        measure(&nydus)?;
-    }
-    println!("\n## Warm, milliseconds: containerd's overlayfs and Shoal\n");
-    println!("| | overlayfs | Shoal | ratio |\n| --- | ---: | ---: | ---: |");
-    for (name, measure) in MEASURES {
-        let (mut a, mut b) = (Series::default(), Series::default());
-        for _ in 0..fixture.rounds * REPEATS {
-            a.push(measure(&overlay)?);
-            b.push(measure(&nydus)?);
+    let command = &fixture.workloads.last().context("there is no workload")?.command;
+    let (mut mounts, mut nodes) = (vec![Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?], Vec::new());
+    for erofs in [false, true] {
+        let node =
+            Node::start(&fixture.dir(&format!("warm-{erofs}"))?, &Setup { prefetch: true, erofs, ..setup.clone() })?;
+        let (runner, image) =
+            (fixture.runner(&node.containerd, "nydus").await?, fixture.throttled_name(Variant::Nydus));
+        runner.pull(&image).await?;
+        let is_complete =
+            |report: &serde_json::Value| report["directories"][0]["complete"].to_string().contains("true");
+        let begin = Instant::now();
+        while !node.nydusd("/api/v1/cache")?.iter().any(is_complete)
+            || (erofs && mounts_below(&node.dir.join("snap/erofs")).is_empty())
+        {
+            ensure!(begin.elapsed() < READY_TIMEOUT, "the image is not ready: {}", node.snapshotter.log());
+            runner.time(&image, command).await?;
         }
-        println!("| {name} | {a} | {b} | {:.2} |", b.ratio(&a));
+        mounts.push(Mount::new(&node.containerd, "nydus", &fixture.dir(&format!("warm-root-{erofs}"))?)?);
+        nodes.push(node);
     }
+    let all: Vec<Files> = mounts.iter().map(|mount| Files::of(&mount.0, command)).collect::<Result<_>>()?;
+    ensure!(all.iter().all(|files| files.small.len() == all[0].small.len()), "the mounts hold different files");
+    for (kernel, repeats) in [("Warm", REPEATS), ("Cold", 1)] {
+        println!("\n## {kernel} kernel, milliseconds\n");
+        println!("| | overlayfs | FUSE | ratio | EROFS | ratio |\n| --- |{}", " ---: |".repeat(5));
+        for (name, measure) in MEASURES {
+            let mut times = [(); 3].map(|()| Series::default());
+            if kernel == "Warm" {
+                all.iter().try_for_each(|files| measure(files).map(drop))?;
+            }
+            for (files, series) in (0..fixture.rounds * repeats * 3).map(|turn| (&all[turn % 3], turn % 3)) {
+                if kernel == "Cold" {
+                    nix::unistd::sync();
+                    fs::write("/proc/sys/vm/drop_caches", "3")?;
+                }
+                times[series].push(measure(files)?);
+            }
+            let [plain, fuse, erofs] = &times;
+            println!("| {name} | {plain} | {fuse} | {:.2} | {erofs} | {:.2} |", fuse.ratio(plain), erofs.ratio(plain));
+        }
+    }
+    drop(mounts);
     Ok(())
 }
 
@@ -112,8 +136,8 @@ impl Drop for Mount {
 }
 
 impl Files {
-    fn of(root: &Path) -> Result<Self> {
-        let mut files = Self { root: root.to_owned(), small: Vec::new(), large: Vec::new() };
+    fn of(root: &Path, command: &[String]) -> Result<Self> {
+        let mut files = Self { root: root.to_owned(), command: command.to_vec(), small: Vec::new(), large: Vec::new() };
         let mut seen = std::collections::HashSet::new();
         visit(root, &mut |path, metadata| {
             if metadata.is_file() && seen.insert(metadata.ino()) {
@@ -148,6 +172,13 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
 
 fn walk(files: &Files) -> Result<f64> {
     timed(|| visit(&files.root, &mut |_, _| {}))
+}
+
+fn start_up(files: &Files) -> Result<f64> {
+    timed(|| {
+        run_command(Command::new("chroot").arg(&files.root).args(&files.command).env("PATH", "/usr/sbin:/usr/bin:/bin"))
+            .map(drop)
+    })
 }
 
 fn read_small(files: &Files) -> Result<f64> {

@@ -61,6 +61,9 @@ struct Cli {
     /// Give nydusd a quota of half the files, check both caches' size, and inject only faults that fail no read
     #[arg(long)]
     quota: bool,
+    /// Read a complete image on EROFS, and inject only kills: other faults do not reach it, or are outside its guarantees
+    #[arg(long, conflicts_with = "quota")]
+    erofs: bool,
     /// Scale the durations of faults and of the pauses between them, in percent
     #[arg(long, env = "SHOAL_CAMPAIGN_PACE", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pace: u32,
@@ -93,7 +96,7 @@ fn main() -> ExitCode {
 }
 
 async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
-    let Cli { only, dedicated, quota, pace, .. } = cli;
+    let Cli { only, dedicated, quota, erofs, pace, .. } = cli;
     let time = Duration::from_secs(cli.seconds);
     ensure!(met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]), "a requirement is missing");
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
@@ -101,13 +104,17 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
     // The filler would count as cache.
     let fits_quota = |kind: &Kind| !*quota || !(kind.allows_errors() || *kind == Kind::CacheFull);
-    let kinds: Vec<Kind> =
-        Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind) && fits_quota(kind)).collect();
+    let fits_erofs = |kind: &Kind| !*erofs || kind.kills_nydusd();
+    let kinds: Vec<Kind> = Kind::ALL
+        .iter()
+        .copied()
+        .filter(|kind| named(kind) && possible(kind) && fits_quota(kind) && fits_erofs(kind))
+        .collect();
     ensure!(!kinds.is_empty(), "no fault's name contains any of {only:?}");
     std::fs::create_dir_all(logs).with_context(|| format!("making {}", logs.display()))?;
     let checker = Arc::new(Checker::open(logs, Duration::from_secs(cli.limit))?);
     tokio::spawn(stop_on_signal(Arc::clone(&checker)));
-    let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated, *quota).await?;
+    let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated, *quota, *erofs).await?;
     let watch = quota.then(|| DiskWatch::start(testbed.cache(), testbed.node.dir.join("p2p"), Arc::clone(&checker)));
     let readers = Readers::start(&testbed.shared, logs, seed)?;
     testbed.evictor.set_mode(Mode::Evict);

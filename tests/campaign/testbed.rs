@@ -49,7 +49,13 @@ pub(crate) struct Testbed {
 
 impl Testbed {
     /// Builds the image and starts all components.
-    pub(crate) async fn new(checker: Arc<Checker>, seed: u64, dedicated: bool, has_quota: bool) -> Result<Self> {
+    pub(crate) async fn new(
+        checker: Arc<Checker>,
+        seed: u64,
+        dedicated: bool,
+        has_quota: bool,
+        erofs: bool,
+    ) -> Result<Self> {
         let work = tempfile::tempdir().context("creating a build directory")?;
         let (layers, files) = files::layers(work.path())?;
         let fixture = Fixture::new("campaign", &layers).await?;
@@ -63,12 +69,14 @@ impl Testbed {
             mirror_quota: Some(QUOTA),
             cache_quota: has_quota.then_some(QUOTA),
             dedicated,
+            complete_after: 1,
+            erofs,
             ..fixture.setup()
         };
         let node = Node::start(&dir, &setup)?;
         let cri = fixture.pull(&node).await?;
         let mut testbed = Self {
-            evictor: CacheEvictor::start(&cache, seed, !has_quota),
+            evictor: CacheEvictor::start(&cache, seed, !has_quota && !erofs),
             shared: Arc::new(Shared { files, paths: Default::default(), checker, workers: Default::default() }),
             cri,
             container: None,
@@ -79,7 +87,18 @@ impl Testbed {
             fixture,
         };
         testbed.fixture.proxy.set_lifetimes(TOKEN_LIFETIME, URL_LIFETIME);
-        testbed.move_readers(Instant::now() + WAIT_TIMEOUT).await?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        testbed.move_readers(deadline).await?;
+        if erofs {
+            // It stays on FUSE: SIGTERM would end a nydusd that no container uses.
+            testbed.container = None;
+        }
+        let lower = format!("lowerdir={}/snap/erofs/", dir.display());
+        while erofs && !std::fs::read_to_string("/proc/self/mountinfo")?.contains(&lower) {
+            ensure!(Instant::now() < deadline, "no container is on EROFS");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            testbed.move_readers(deadline).await?;
+        }
         Ok(testbed)
     }
 

@@ -41,6 +41,10 @@ pub struct Setup {
     pub containerd: Option<PathBuf>,
     /// Whether nydusd prefetches whole images, in addition to prefetch tables and profiles.
     pub prefetch: bool,
+    /// nydusd's `complete_after`.
+    pub complete_after: u32,
+    /// Whether complete images are mounted as EROFS.
+    pub erofs: bool,
     /// Whether each image has a dedicated nydusd.
     pub dedicated: bool,
     /// Whether the snapshotter serves kubelet's image service, on its own socket.
@@ -81,6 +85,8 @@ impl Setup {
             cri_snapshotter: "nydus",
             containerd: None,
             prefetch: false,
+            complete_after: 300,
+            erofs: false,
             dedicated: false,
             image_service: false,
             mirror_quota: None,
@@ -111,6 +117,32 @@ pub struct SwarmSettings {
     pub gossip: String,
     /// The addresses of other members.
     pub seeds: Vec<String>,
+    /// Bytes per second to peers; 0 is unlimited.
+    pub upload_rate: u64,
+}
+
+impl SwarmSettings {
+    /// Returns the settings of a new member on loopback. The cluster's key is in `dir`.
+    pub fn new(dir: &Path, seeds: &[String]) -> Result<Self> {
+        let key = dir.join("cluster.key");
+        if !key.exists() {
+            let mut secret = [0; 32];
+            std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut secret)?;
+            nydus_backend::private::write(&key, nydus_rafs::Digest(secret).to_string())
+                .context("writing the cluster's key")?;
+        }
+        let (listen, gossip) = (format!("127.0.0.1:{}", free_port()?), format!("127.0.0.1:{}", free_port()?));
+        Ok(Self { key, listen, gossip, seeds: seeds.to_vec(), upload_rate: 0 })
+    }
+
+    /// Returns the section of the mirror's configuration.
+    pub fn section(&self) -> String {
+        let Self { key, listen, gossip, seeds, upload_rate } = self;
+        let rate = if *upload_rate > 0 { format!("upload_rate = \"{upload_rate}\"\n") } else { String::new() };
+        format!(
+            "[swarm]\ncluster_key_file = {key:?}\nlisten = {listen:?}\ngossip_listen = {gossip:?}\nseeds = {seeds:?}\n{rate}"
+        )
+    }
 }
 
 /// A node's settings for a private registry.
@@ -170,11 +202,7 @@ impl Node {
                 format!("[[registry]]\nname = \"{}\"\nca_files = [{:?}]\n", setup.registry, private.lazy_ca)
             }
         });
-        if let Some(SwarmSettings { key, listen, gossip, seeds }) = &setup.member {
-            text.push_str(&format!(
-                "[swarm]\ncluster_key_file = {key:?}\nlisten = {listen:?}\ngossip_listen = {gossip:?}\nseeds = {seeds:?}\n"
-            ));
-        }
+        text.extend(setup.member.as_ref().map(SwarmSettings::section));
         std::fs::write(&mirror_config, text)?;
         let mirror = start_mirror(dir, &mirror_config, health, &setup.environment)?;
 
@@ -305,6 +333,16 @@ impl Node {
         Ok(())
     }
 
+    /// Waits until the mirror knows this many members, itself included.
+    pub fn wait_for_members(&self, count: usize) -> Result<()> {
+        let begin = std::time::Instant::now();
+        while self.mirror_metric("nydus_p2p_swarm_members", "")? < count as u64 {
+            anyhow::ensure!(begin.elapsed() < READY_TIMEOUT, "the nodes do not find each other: {}", self.mirror.log());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
+    }
+
     /// Returns the sum of a metric of the mirror, over all its labels that contain `label`.
     pub fn mirror_metric(&self, name: &str, label: &str) -> Result<u64> {
         let text = run(Command::new("curl").args(["-sS", &format!("http://127.0.0.1:{}/metrics", self.metrics)]))?;
@@ -372,6 +410,7 @@ fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value 
             "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
         },
         "mode": "direct", "digest_validate": false, "iostats_files": false, "enable_xattr": true,
+        "complete_after": setup.complete_after, "erofs": setup.erofs,
         "fs_prefetch": {
             "enable": true, "threads_count": 10, "merging_size": 131_072, "bandwidth_rate": 0,
             "prefetch_all": setup.prefetch,

@@ -2,6 +2,7 @@
 
 mod adoption;
 mod cache;
+mod complete;
 mod containerd;
 mod doctor;
 mod estargz;

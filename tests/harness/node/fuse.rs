@@ -2,10 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use nydusd::api::erofs::ErofsState;
 
-use crate::process::{Process, READY_TIMEOUT, bin};
+use crate::image::oracle::Erofs;
+use crate::process::{Process, READY_TIMEOUT, bin, run};
 use crate::scratch::mounts_below;
 
 /// A mounted image; unmounted when dropped.
@@ -22,15 +25,41 @@ pub struct Mounted {
 impl Mounted {
     /// Mounts `bootstrap` with its blobs in `blobs`; works in `dir`.
     pub fn localfs(bootstrap: &Path, blobs: &Path, dir: &Path) -> Result<Self> {
+        Self::start(bootstrap, &Self::local_config(blobs, dir), dir)
+    }
+
+    /// Like [`Self::localfs`], and nydusd caches all of the image.
+    pub fn whole(bootstrap: &Path, blobs: &Path, dir: &Path) -> Result<Self> {
+        let mut config = Self::local_config(blobs, dir);
+        config["fs_prefetch"] = serde_json::json!({"enable": true, "prefetch_all": true});
+        Self::start(bootstrap, &config, dir)
+    }
+
+    /// Has nydusd mount the image as EROFS once it is complete; the inner error is its refusal.
+    pub fn erofs(&self) -> Result<Result<Erofs, String>> {
+        let (path, begin) = (self.path.with_file_name("on-cache"), Instant::now());
+        std::fs::create_dir_all(&path)?;
+        let request = serde_json::json!({"mountpoint": "/", "target": path}).to_string();
+        loop {
+            let mut curl = Command::new("curl");
+            curl.args(["-fsS", "--json", &request, "http://d/api/v1/erofs", "--unix-socket"]).arg(&self.socket);
+            match serde_json::from_str(&run(&mut curl)?)? {
+                ErofsState::Mounted => return Ok(Ok(Erofs { path })),
+                ErofsState::Refused(reason) => return Ok(Err(reason)),
+                state => ensure!(begin.elapsed() < READY_TIMEOUT, "the image stays {state:?}"),
+            }
+        }
+    }
+
+    fn local_config(blobs: &Path, dir: &Path) -> serde_json::Value {
         let cache = dir.join("cache");
-        let config = serde_json::json!({
+        serde_json::json!({
             "device": {
                 "backend": {"type": "localfs", "config": {"dir": blobs}},
                 "cache": {"type": "blobcache", "config": {"work_dir": cache, "keep_free": "0%"}},
             },
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
-        });
-        Self::start(bootstrap, &config, dir)
+        })
     }
 
     /// Mounts `bootstrap` with a configuration; works in `dir`.

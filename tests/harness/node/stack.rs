@@ -108,6 +108,22 @@ impl Stack {
         Ok(())
     }
 
+    /// Restarts the snapshotter so that images pulled from now on are cached whole, and then mounted as EROFS.
+    pub fn turn_erofs_on(&mut self) -> Result<()> {
+        let path = self.dir.join("template.json");
+        let mut template: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+        (template["erofs"], template["fs_prefetch"]) = (json!(true), json!({"enable": true, "prefetch_all": true}));
+        std::fs::write(path, template.to_string())?;
+        self.snapshotter.take().map(|mut snapshotter| snapshotter.stop(READY_TIMEOUT)).transpose()?;
+        let mut snapshotter = start_snapshotter(&self.dir)?;
+        // containerd reconnects after a pause.
+        let call = |verb| run(self.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+        snapshotter.wait_until(READY_TIMEOUT, || call("prepare").is_ok())?;
+        call("rm")?;
+        self.snapshotter = Some(snapshotter);
+        Ok(())
+    }
+
     /// Connects to CRI, which passes the annotations that a lazy pull needs.
     pub async fn cri(&self) -> Result<Cri> {
         Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await

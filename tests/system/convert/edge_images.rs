@@ -12,7 +12,6 @@ use futures::StreamExt;
 use nydus_backend::registry::Client;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
-use nydus_tests::image::oracle::Erofs;
 use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::{Containerd, Options};
@@ -31,6 +30,7 @@ use self::cases::{Case, Source, Verdict};
 /// The cases of `make test`. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
 const QUICK_CASES: &[&str] = &[
     "whiteout before what it hides",
+    "whiteout of a file in a batch",
     "whiteout that is a directory with entries",
     "opaque through a link",
     "opaque and whiteout together",
@@ -204,11 +204,13 @@ impl Fixture {
     async fn compare(&self, repo: &str, dir: &Path, want: &Table) -> Result<()> {
         let image = Converted::pull(&self.client, repo, "nydus", dir).await?;
         let (fuse, erofs) = tokio::task::block_in_place(|| {
-            let devices = image.devices(&dir.join("devices"))?;
-            // Mount options are limited to one page, which limits the number of devices.
-            let fits = devices.iter().map(|device| device.as_os_str().len() + 8).sum::<usize>() < 4096;
-            let erofs = fits.then(|| Erofs::mount(&image.bootstrap, &devices, &dir.join("erofs"))).transpose()?;
-            anyhow::Ok((Mounted::localfs(&image.bootstrap, &image.blobs, dir)?, erofs))
+            let fuse = Mounted::whole(&image.bootstrap, &image.blobs, dir)?;
+            let erofs = match fuse.erofs()? {
+                // Mount options are limited to one page, which limits the number of devices.
+                Err(reason) if reason.contains("more than 180 blobs") => None,
+                mounted => Some(mounted.map_err(anyhow::Error::msg)?),
+            };
+            anyhow::Ok((fuse, erofs))
         })?;
         let mounts = [("nydusd", Some(&fuse.path)), ("the kernel's EROFS", erofs.as_ref().map(|erofs| &erofs.path))];
         for (reader, root) in mounts {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use nydus_rafs::Algorithm;
 use nydus_tests::image::converted::Converted;
-use nydus_tests::image::oracle::{self, Erofs};
+use nydus_tests::image::oracle;
 use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
@@ -275,7 +275,7 @@ fn random_layers_match_model() -> Result<()> {
             let [source, target] = ["", "-nydus"].map(|suffix| format!("{}/model:{tag}{suffix}", registry.host));
             run(nydusify("convert", &source, &target, &dir.join("work"))?.args(["--fs-chunk-size", "0x1000"]))?;
             let image = runtime.block_on(Converted::pull(&client, "model", &format!("{tag}-nydus"), &dir))?;
-            let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
+            let mounted = Mounted::whole(&image.bootstrap, &image.blobs, &dir)?;
             let got = tree::read(&mounted.path)?;
             let lines = tree::differences(&got, &model.table, |path, got, want| {
                 // No tar has an entry for the root.
@@ -291,7 +291,7 @@ fn random_layers_match_model() -> Result<()> {
             oracle::verify(&image.bootstrap, &image.blobs, &manifest, "")?;
             let devices = image.devices(&dir.join("devices"))?;
             oracle::fsck(&image.bootstrap, &devices)?;
-            let kernel = Erofs::mount(&image.bootstrap, &devices, &dir.join("erofs"))?;
+            let kernel = mounted.erofs()?.map_err(anyhow::Error::msg)?;
             let lines = tree::differences(&tree::read(&kernel.path)?, &got, |_, _, _| {});
             ensure!(lines.is_empty(), "the kernel's EROFS: {}", lines.join("\n"));
             Ok(())

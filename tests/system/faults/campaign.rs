@@ -13,6 +13,11 @@ fn nydusd_kills_are_invisible_to_readers() -> Result<()> {
 }
 
 #[test]
+fn kills_are_invisible_on_erofs() -> Result<()> {
+    run_campaign(&["--erofs", "--pace", "20", "--seconds", "5", "--limit", "120"])
+}
+
+#[test]
 fn quota_of_half_the_files_holds() -> Result<()> {
     run_campaign(&["--quota", "--only", "killed,replaced", "--pace", "30", "--seconds", "60", "--limit", "120"])
 }

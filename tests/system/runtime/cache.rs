@@ -18,16 +18,16 @@ use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;
 /// The size of each image's own file.
-const DATA: u64 = 8 * MIB;
+pub(super) const DATA: u64 = 8 * MIB;
 
 /// A registry with images that share the smoke image's layers. Each adds the file `/own`.
-struct Images {
-    registry: Registry,
-    scratch: Scratch,
+pub(super) struct Images {
+    pub(super) registry: Registry,
+    pub(super) scratch: Scratch,
 }
 
 /// Returns incompressible bytes that differ for each name.
-fn content(name: &str) -> Vec<u8> {
+pub(super) fn content(name: &str) -> Vec<u8> {
     let mut state = name.bytes().fold(1_u64, |state, byte| state * 257 + u64::from(byte));
     let mut bytes = Vec::new();
     for _ in 0..DATA / 8 {
@@ -40,7 +40,7 @@ fn content(name: &str) -> Vec<u8> {
 }
 
 impl Images {
-    async fn push(purpose: &str, names: &[&str]) -> Result<Self> {
+    pub(super) async fn push(purpose: &str, names: &[&str]) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let (client, base) = (image::client(&registry.host)?, smoke::layers()?);
@@ -48,7 +48,10 @@ impl Images {
         image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
         for name in names {
             let own = Layer::stored(&rawtar::tar(&[rawtar::file("own", content(name))]))?;
-            let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
+            let mut config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
+            if *name == "lazy" {
+                config["Labels"] = json!({"shoal.complete-after": "never"});
+            }
             image::push(&client, &format!("team/{name}"), "oci", &[&base[..], &[own]].concat(), config).await?;
             let [source, target] = ["oci", "1"].map(|tag| format!("{}/team/{name}:{tag}", registry.host));
             run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
@@ -56,11 +59,11 @@ impl Images {
         Ok(Self { registry, scratch })
     }
 
-    fn setup(&self) -> Setup {
+    pub(super) fn setup(&self) -> Setup {
         Setup::new(&self.registry.host, format!("{}/pause:1", self.registry.host))
     }
 
-    fn name(&self, name: &str) -> String {
+    pub(super) fn name(&self, name: &str) -> String {
         format!("{}/team/{name}:1", self.registry.host)
     }
 
@@ -87,13 +90,13 @@ fn cache(node: &Node, words: &str) -> Result<(i32, String)> {
     Ok((output.status.code().context("nydusctl was killed")?, text))
 }
 
-fn expect(node: &Node, words: &str, status: i32, parts: &[&str]) -> Result<()> {
+pub(super) fn expect(node: &Node, words: &str, status: i32, parts: &[&str]) -> Result<()> {
     let (code, text) = cache(node, words)?;
     ensure!(code == status && parts.iter().all(|part| text.contains(part)), "{words}: status {code}, {text}");
     Ok(())
 }
 
-fn raw(node: &Node, words: &str) -> Result<Value> {
+pub(super) fn raw(node: &Node, words: &str) -> Result<Value> {
     let (_, text) = cache(node, &format!("{words} --raw"))?;
     serde_json::from_str(text.lines().next().unwrap_or_default()).with_context(|| format!("{words}: {text}"))
 }
@@ -105,7 +108,7 @@ fn field(listed: &Value, name: &str, key: &str) -> u64 {
     image.and_then(|image| image[key].as_u64()).unwrap_or_else(|| panic!("no {key} of {name} in {listed}"))
 }
 
-fn eventually(what: &str, mut check: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(super) fn eventually(what: &str, mut check: impl FnMut() -> Result<bool>) -> Result<()> {
     let begin = Instant::now();
     while !check()? {
         ensure!(begin.elapsed() < READY_TIMEOUT, "not in time: {what}");

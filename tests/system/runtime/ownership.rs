@@ -1,14 +1,16 @@
 //! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
 
+use std::time::Instant;
+
 use anyhow::{Context, Result, bail, ensure};
 use nydus_tests::image::rawtar::{dir, file, symlink};
 use nydus_tests::image::{self, Layer};
-use nydus_tests::needs::{CONTAINERD, met, program};
+use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{nydusify, run};
+use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::scratch::Scratch;
+use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
 
 /// Returns `u::rw- u:1000:r-- g::--- m::r-- o::---` in the kernel's format: user 1000 may read, the owning group may not.
@@ -50,6 +52,15 @@ done; echo over"#;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn owners_and_acls_match_overlayfs() -> Result<()> {
+    compare(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owners_and_acls_match_overlayfs_on_erofs() -> Result<()> {
+    if met(&[Need::ErofsFiles]) { compare(true).await } else { Ok(()) }
+}
+
+async fn compare(erofs: bool) -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -59,7 +70,10 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
     image::push(&client, "owners", "oci", &layers()?, json!({"Env": ["PATH=/bin"]})).await?;
     let name = |tag: &str| format!("{}/owners:{tag}", registry.host);
     run(&mut nydusify("convert", &name("oci"), &name("nydus"), &scratch.path().join("work"))?)?;
-    let stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", custom_binaries().pop())?;
+    let mut stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", custom_binaries().pop())?;
+    if erofs {
+        stack.turn_erofs_on()?;
+    }
     let cri = stack.cri().await?;
     for tag in ["oci", "nydus"] {
         cri.pull(&name(tag)).await?;
@@ -68,7 +82,7 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
     let output = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
         // Retry, because `ctr` sometimes loses the output of a short-lived container.
         for attempt in 0..5 {
-            let container = format!("{snapshotter}-{tag}-{}-{attempt}-{}", flags.len(), std::process::id());
+            let container = format!("{snapshotter}-{tag}-{erofs}-{}-{attempt}-{}", flags.len(), std::process::id());
             let mut command = stack.ctr();
             command.args(["run", "--rm", "--snapshotter", snapshotter]).args(flags);
             command.args([&name(tag), &container, "/bin/sh", "-c", SCRIPT]);
@@ -81,6 +95,12 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
     };
     let expected = output("overlayfs", "oci", &[])?;
     ensure!(expected.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "ACLs have no effect:\n{expected}");
+    let has_mount =
+        |part: &str| mounts_below(&stack.dir.join("snap/erofs")).iter().any(|it| it.to_string_lossy().contains(part));
+    let begin = Instant::now();
+    while erofs && !has_mount("") {
+        ensure!(output("nydus", "nydus", &[])? == expected && begin.elapsed() < READY_TIMEOUT, "{}", stack.log());
+    }
     // A user namespace must make no difference.
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
     for flags in [&[][..], &mapped] {
@@ -89,5 +109,6 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
             ensure!(found == expected, "{tag}, {flags:?}:\n{found}\nand on overlayfs:\n{expected}");
         }
     }
+    ensure!(has_mount("~0-100000-65536") == erofs, "{}", stack.log());
     Ok(())
 }

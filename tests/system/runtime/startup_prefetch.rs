@@ -154,6 +154,33 @@ async fn module_prefetches_package_then_siblings() -> Result<()> {
 }
 
 #[tokio::test]
+async fn headers_helpers_and_mapped_files_need_no_known_language() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let headers = ["usr/src/a/one.q", "usr/src/a/two.q", "usr/src/a/deep/three.q"];
+    let unrelated = ["usr/src/a/notes.txt", "usr/src/b/one.q"];
+    let mut entries = texts(&[&headers[..], &unrelated].concat());
+    entries.extend([
+        file("bin/launch", "#!/bin/sh\nexec helper \"$@\"\n").mode(0o755),
+        symlink("bin/helper", "helper-2"),
+        file("bin/helper-2", "helper").mode(0o755),
+        file("bin/unnamed", "unnamed").mode(0o755),
+        file("index", noise(1, 16 << 20)),
+    ]);
+    let fixture = Fixture::new(Scratch::new("generic")?, entries).await?;
+    let (mut mounted, cache) = fixture.mount("nydus", "node", json!({})).await?;
+    cache.expect_prefetch(&mut mounted, headers[0], &[])?;
+    cache.expect_prefetch(&mut mounted, "bin/launch", &["bin/helper-2"])?;
+    cache.expect_prefetch(&mut mounted, headers[1], &headers[2..])?;
+    let index = std::fs::File::open(mounted.path.join("index"))?;
+    [13 << 20, 6 << 20].into_iter().try_for_each(|at| index.read_exact_at(&mut [0], at))?;
+    mounted.process.wait_until(READY_TIMEOUT, || cache.has("index"))?;
+    ensure!(!unrelated.iter().chain(&["bin/unnamed"]).any(|path| cache.has(path)), "an unrelated file was fetched");
+    Ok(())
+}
+
+#[tokio::test]
 async fn profile_is_prefetched_first() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());

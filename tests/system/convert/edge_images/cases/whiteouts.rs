@@ -36,6 +36,10 @@ pub(super) fn whiteouts() -> Vec<Case> {
             Same,
             &[&[file("a", "1"), file("b", "2"), empty(".wh.a")], &[file("c", "3")]],
         ),
+        Case {
+            arguments: &["--batch-size", "0x40000"],
+            ..case("whiteout of a file in a batch", Same, &[base, &[empty(".wh.top"), file("other", "5")]])
+        },
         case("whiteout before what it hides", Same, &[base, &[empty(".wh.top"), file("top", "5")]]),
         case(
             "whiteout after what it hides",

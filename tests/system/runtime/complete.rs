@@ -1,0 +1,169 @@
+//! Images that complete themselves, and their containers on EROFS.
+
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nydus_rafs::Algorithm;
+use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::cache::data_files;
+use nydus_tests::node::cri::{Container, Cri};
+use nydus_tests::node::{Node, Setup};
+use nydus_tests::process::{READY_TIMEOUT, run};
+use nydus_tests::scratch::mounts_below;
+
+use super::cache::{DATA, Images, content, eventually, expect, raw};
+
+const SLEEP: &[&str] = &["/bin/sh", "-c", "sleep 1000"];
+
+fn is_complete(node: &Node, name: &str) -> Result<bool> {
+    let listed = raw(node, "ls")?;
+    let mut images = listed["images"].as_array().into_iter().flatten();
+    let image = images.find(|image| image["names"].to_string().contains(&format!("/team/{name}")));
+    image.and_then(|image| image["complete"].as_bool()).with_context(|| format!("{name} in {listed}"))
+}
+
+/// Returns the number of containers whose lower directory is an EROFS mount.
+fn on_erofs(node: &Node) -> Result<usize> {
+    let lower = format!("lowerdir={}/snap/erofs/", node.dir.display());
+    Ok(std::fs::read_to_string("/proc/self/mountinfo")?.matches(&lower).count())
+}
+
+/// Starts containers until one is on EROFS: those that come during the checks are not.
+async fn start_on_erofs(node: &Node, cri: &Cri, name: &str, image: &str) -> Result<Container> {
+    let before = on_erofs(node)?;
+    for attempt in 0..100 {
+        let container = cri.start(&format!("{name}-{attempt}"), image, SLEEP).await?;
+        if on_erofs(node)? > before {
+            return Ok(container);
+        }
+        cri.remove(container).await?;
+    }
+    anyhow::bail!("no container is on EROFS:\n{}", node.snapshotter.log())
+}
+
+/// Reads `/own` past the page cache.
+async fn expect_content(cri: &Cri, container: &Container, name: &str) -> Result<()> {
+    let script = "dd if=/own bs=65536 iflag=direct 2>/dev/null | sha256sum";
+    let read = cri.exec(container, &["/bin/sh", "-c", script], READY_TIMEOUT).await?;
+    ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_running_images_that_fit_complete() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let images = Images::push("complete", &["lazy", "idle", "web", "late"]).await?;
+    // The shared layers and two images' own files do not fit.
+    let setup = Setup { complete_after: 1, cache_quota: Some(2 * DATA + DATA / 4), ..images.setup() };
+    let node = Node::start(&images.scratch.dir("node")?, &setup)?;
+    let cri = node.cri().await?;
+    for name in ["lazy", "idle", "web", "late"] {
+        cri.pull(&images.name(name)).await?;
+    }
+    let _labelled = cri.start("lazy", &images.name("lazy"), SLEEP).await?;
+    let _not_running = cri.create("idle", &images.name("idle"), SLEEP).await?;
+    let web = cri.start("web", &images.name("web"), SLEEP).await?;
+    eventually("web is complete", || is_complete(&node, "web"))?;
+    expect(&node, "ls", 0, &["COMPLETE", " yes\n", " no\n"])?;
+
+    let _late = cri.start("late", &images.name("late"), SLEEP).await?;
+    eventually("late does not fit", || Ok(node.nydusd_log().contains("do not fit into the cache without eviction")))?;
+    for (name, expected) in [("lazy", false), ("idle", false), ("web", true), ("late", false)] {
+        ensure!(is_complete(&node, name)? == expected, "{name}:\n{}", node.nydusd_log());
+    }
+    ensure!(node.nydusd_log().matches("cannot complete").count() == 1, "{}", node.nydusd_log());
+    ensure!(node.nydusd("/api/v1/cache")?[0]["directories"][0]["evicted_bytes"] == 0);
+
+    drop(images.registry);
+    let mut node = node;
+    node.mirror.crash()?;
+    expect_content(&cri, &web, "web").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let images = Images::push("once", &["web", "late"]).await?;
+    let setup = Setup { complete_after: 0, erofs: true, cache_quota: Some(2 * DATA + DATA / 4), ..images.setup() };
+    let node = Node::start(&images.scratch.dir("node")?, &setup)?;
+    let (cri, web) = (node.cri().await?, images.name("web"));
+    cri.pull(&web).await?;
+    let _first = cri.start("first", &web, SLEEP).await?;
+    eventually("web is complete", || Ok(node.nydusd_log().contains("image complete")))?;
+    let mut others = Vec::new();
+    while others.len() < 2 || !node.snapshotter.log().contains("more than half of the cache") {
+        ensure!(others.len() < 50 && on_erofs(&node)? == 0, "{}", node.snapshotter.log());
+        others.push(cri.start(&format!("other-{}", others.len()), &web, SLEEP).await?);
+    }
+    ensure!(node.snapshotter.log().matches("no EROFS mount").count() == 1, "{}", node.snapshotter.log());
+
+    expect(&node, "prune --to 0", 0, &["freed"])?;
+    cri.pull(&images.name("late")).await?;
+    let _late = cri.start("late", &images.name("late"), SLEEP).await?;
+    eventually("late is complete", || is_complete(&node, "late"))?;
+    ensure!(!is_complete(&node, "web")?, "it started over");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
+    if !met(CONTAINERD) || !met(&[Need::ErofsFiles]) {
+        return Ok(());
+    }
+    let images = Images::push("erofs", &["web"]).await?;
+    let setup = Setup { erofs: true, ..images.setup() };
+    let mut node = Node::start(&images.scratch.dir("node")?, &setup)?;
+    let (cri, image) = (node.cri().await?, images.name("web"));
+    cri.pull(&image).await?;
+    let first = cri.start("first", &image, SLEEP).await?;
+    ensure!(on_erofs(&node)? == 0, "it is incomplete");
+    // A changed template applies to mounted images.
+    let template = node.dir.join("nydusd-config.json");
+    let mut changed: serde_json::Value = serde_json::from_slice(&std::fs::read(&template)?)?;
+    changed["complete_after"] = 0.into();
+    std::fs::write(template, changed.to_string())?;
+    node.snapshotter.crash()?;
+    node.restart_snapshotter()?;
+    eventually("web is complete", || is_complete(&node, "web"))?;
+    let probe = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+    eventually("containerd has reconnected", || Ok(probe("prepare").is_ok()))?;
+    probe("rm")?;
+    let second = start_on_erofs(&node, &cri, "second", &image).await?;
+
+    expect(&node, "prune --to 0", 1, &["an EROFS mount reads it"])?;
+    expect_content(&cri, &second, "web").await?;
+
+    // The sandbox is a plain image, which needs no nydusd either.
+    let frozen = [node.holder_pids(), node.nydusd_pids()].concat();
+    frozen.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+    let third = cri.start("third", &image, SLEEP).await?;
+    let read = expect_content(&cri, &third, "web").await;
+    frozen.iter().rev().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
+    read?;
+
+    let largest =
+        data_files(&node.dir.join("cache")).into_iter().max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
+    std::fs::File::options().write(true).open(largest.context("no cache file")?)?.write_all_at(b"corrupt", 5)?;
+    let fourth = cri.start("fourth", &image, SLEEP).await?;
+    ensure!(on_erofs(&node)? == 2, "a new container got the corrupt file");
+    for container in [&fourth, &first] {
+        expect_content(&cri, container, "web").await?;
+    }
+    let fifth = start_on_erofs(&node, &cri, "fifth", &image).await?;
+    expect_content(&cri, &fifth, "web").await?;
+
+    for container in [first, second, third, fourth, fifth] {
+        cri.remove(container).await?;
+    }
+    cri.remove_image(&image).await?;
+    eventually("mounts and loop devices are gone", || {
+        let devices = run(Command::new("losetup").args(["--list", "--output", "BACK-FILE"]))?;
+        Ok(mounts_below(&node.dir.join("snap/erofs")).is_empty() && !devices.contains(&*node.dir.to_string_lossy()))
+    })
+}
