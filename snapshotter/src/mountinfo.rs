@@ -1,6 +1,7 @@
 //! Reads the kernel's mount table.
 
-use std::path::Path;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Whether `path` is a mountpoint. Reads the mount table, because `stat` does not work on a dead FUSE mount.
@@ -8,6 +9,14 @@ pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let path = path.to_string_lossy();
     Ok(mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|mounted| unescape(mounted) == path))
+}
+
+/// Returns the mountpoints at which one file system covers another.
+pub(crate) fn stacked() -> io::Result<HashSet<PathBuf>> {
+    let (mounts, mut devices) = (fs::read_to_string("/proc/self/mountinfo")?, HashMap::new());
+    let entries = mounts.lines().filter_map(|line| line.split(' ').nth(2).zip(line.split(' ').nth(4)));
+    let covering = entries.filter(|(device, path)| devices.entry(*path).or_insert(*device) != device);
+    Ok(covering.map(|(_, path)| unescape(path).into()).collect())
 }
 
 /// Decodes the octal escapes of the mount table.

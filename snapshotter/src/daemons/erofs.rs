@@ -19,7 +19,7 @@ use nydusd::fuse::owners::Owners;
 use super::{Daemons, Inner, Lower, Owner};
 use crate::labels::{self, IdMap};
 use crate::meta::Record;
-use crate::mountinfo::is_mounted;
+use crate::mountinfo::{self, is_mounted};
 use crate::status::SnapshotError;
 
 /// A mount stays this long after its last container, with its page cache. Its cache files cannot be evicted meanwhile.
@@ -159,9 +159,12 @@ impl Inner {
         &self,
         in_use: impl Fn(u64) -> Result<Option<HashSet<PathBuf>>, SnapshotError>,
     ) -> Result<(), SnapshotError> {
-        let mut images = HashMap::new();
         // The directory exists only where the key was ever set.
-        for entry in fs::read_dir(self.layout.erofs()).into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(self.layout.erofs()) else { return Ok(()) };
+        // A superseded mount holds deleted files, and can only go with the one above it. The next container gets a new one.
+        let stacked = mountinfo::stacked().map_err(SnapshotError::io("listing the mounts in", &self.layout.erofs()))?;
+        let mut images = HashMap::new();
+        for entry in entries.flatten() {
             let (name, directory) = (entry.file_name(), entry.path());
             let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else { continue };
             if let std::collections::hash_map::Entry::Vacant(unknown) = images.entry(image) {
@@ -170,7 +173,7 @@ impl Inner {
             let mut needed = self.erofs.needed();
             let last = needed.entry(directory.clone()).or_insert_with(Instant::now);
             match &images[&image] {
-                Some(used) if used.contains(&directory) => *last = Instant::now(),
+                Some(used) if used.contains(&directory) && !stacked.contains(&directory) => *last = Instant::now(),
                 Some(_) if last.elapsed() < LINGER => {}
                 _ => {
                     unmount_all(&directory).map_err(SnapshotError::io("unmounting", &directory))?;

@@ -156,6 +156,10 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
         expect_content(&cri, container, "web").await?;
     }
     let fifth = start_on_erofs(&node, &cri, "fifth", &image).await?;
+    if std::env::var_os("SHOAL_ALL").is_some() {
+        // The mount of the corrupt file lingers for a minute.
+        node.snapshotter.wait_until(READY_TIMEOUT, || mounts_below(&node.dir.join("snap/erofs")).len() < 2)?;
+    }
     expect_content(&cri, &fifth, "web").await?;
 
     for container in [first, second, third, fourth, fifth] {
