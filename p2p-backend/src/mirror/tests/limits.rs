@@ -172,8 +172,8 @@ async fn deleted_cache_comes_back() {
         // The mirror may write its grants meanwhile.
         until("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok()).await;
         node.until("nydus_p2p_disk_usage_bytes", 0).await;
-        let targets = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
-        assert_eq!(targets.filter(|target| target.starts_with(dir.join("blobs"))).count(), 0);
+        let targets = || std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
+        until("the files are closed", async || !targets().any(|target| target.starts_with(dir.join("blobs")))).await;
         let is_back = async || dir.join("blobs").exists() && control::<Cache>(&dir, "/cache", None).await.is_ok();
         until("the directory and the socket are back", is_back).await;
     }
