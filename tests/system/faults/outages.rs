@@ -15,14 +15,15 @@ use nydus_tests::registry::auth_proxy::{PASSWORD, USER};
 use nydus_tests::registry::authority::Authority;
 use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
 
-/// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth.
+/// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth. So are files with
+/// one extension, so each has its own.
 const FILES: usize = 24;
 const FILE_BYTES: usize = 1 << 20;
 
 /// A generous limit for any wait.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the content of `/cold/NUMBER`: incompressible and unique.
+/// Returns the content of `/cold/file.NUMBER`: incompressible and unique.
 fn cold(number: usize) -> Vec<u8> {
     let mut bytes = smoke::random();
     bytes.truncate(FILE_BYTES);
@@ -34,14 +35,14 @@ fn cold(number: usize) -> Vec<u8> {
 
 async fn fixture(purpose: &str) -> Result<Fixture> {
     let mut layers = smoke::layers()?;
-    let files: Vec<_> = (0..FILES).map(|number| rawtar::file(format!("cold/{number}"), cold(number))).collect();
+    let files: Vec<_> = (0..FILES).map(|number| rawtar::file(format!("cold/file.{number}"), cold(number))).collect();
     layers.push(image::Layer::of(&files)?);
     Fixture::new(purpose, &layers).await
 }
 
-/// Reads `/cold/NUMBER` in a container.
+/// Reads `/cold/file.NUMBER` in a container.
 async fn read(cri: &Cri, container: &Container, number: usize) -> Result<Exit> {
-    let script = format!("sha256sum < /cold/{number}");
+    let script = format!("sha256sum < /cold/file.{number}");
     cri.exec(container, &["/bin/sh", "-c", &script], WAIT_TIMEOUT).await
 }
 
@@ -49,10 +50,10 @@ fn is_correct(ended: &Exit, number: usize) -> bool {
     ended.code == 0 && ended.output.starts_with(&Algorithm::Sha256.digest(&cold(number)).to_string())
 }
 
-/// Reads `/cold/NUMBER` in a container and compares it.
+/// Reads `/cold/file.NUMBER` in a container and compares it.
 async fn check(cri: &Cri, container: &Container, number: usize, node: &Node) -> Result<()> {
     let ended = read(cri, container, number).await?;
-    ensure!(is_correct(&ended, number), "/cold/{number}: {ended:?}\n{}", node.nydusd_log());
+    ensure!(is_correct(&ended, number), "/cold/file.{number}: {ended:?}\n{}", node.nydusd_log());
     Ok(())
 }
 
@@ -282,7 +283,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
     for number in 0..FILES {
         let sum = Algorithm::Sha256.digest(&cold(number)).to_string();
-        ensure!(ended.output.contains(&sum), "/cold/{number} has wrong content: {ended:?}");
+        ensure!(ended.output.contains(&sum), "/cold/file.{number} has wrong content: {ended:?}");
     }
     cri.remove(reader).await?;
 

@@ -58,7 +58,7 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     }
     let images = Images::push("complete", &["lazy", "idle", "web", "late"]).await?;
     // The shared layers and two images' own files do not fit.
-    let setup = Setup { complete_after: 1, cache_quota: Some(2 * DATA + DATA / 4), ..images.setup() };
+    let setup = Setup { complete_after: 1, cache_quota: Some(2 * DATA + DATA / 2), ..images.setup() };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let cri = node.cri().await?;
     for name in ["lazy", "idle", "web", "late"] {
@@ -90,7 +90,7 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
         return Ok(());
     }
     let images = Images::push("once", &["web", "late"]).await?;
-    let setup = Setup { complete_after: 0, erofs: true, cache_quota: Some(2 * DATA + DATA / 4), ..images.setup() };
+    let setup = Setup { complete_after: 0, erofs: true, cache_quota: Some(2 * DATA + DATA / 2), ..images.setup() };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let (cri, web) = (node.cri().await?, images.name("web"));
     cri.pull(&web).await?;
