@@ -8,7 +8,7 @@ use super::{Layer, LayerBuilder, LayerError, Rules};
 pub use crate::compat::stream::*;
 pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
-use crate::tar::{Archive, TarError};
+use crate::tar::{Archive, Entry, TarError};
 
 /// The decompression buffer, in bytes. Reading 512-byte headers directly from a decoder is mostly call overhead.
 const BUFFER_SIZE: usize = 128 << 10;
@@ -41,33 +41,62 @@ pub fn pack_tar<R: Read, W: Write>(
     input: R,
     rules: Rules,
     chunk_size: u32,
-    mut packer: Packer<'_, W>,
+    packer: Packer<'_, W>,
 ) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), StreamError> {
     let mut archive = Archive::new(BufReader::with_capacity(BUFFER_SIZE, input));
-    let mut builder = LayerBuilder::new(rules);
+    let mut packer = LayerPacker::new(rules, chunk_size, packer);
     loop {
         let entry = archive.next_entry()?;
-        builder.apply_globals(archive.take_globals())?;
+        packer.builder.apply_globals(archive.take_globals())?;
         let Some(entry) = entry else { break };
+        packer.add(entry, |chunk| archive.read_body_exact(chunk))?;
+    }
+    archive.drain()?;
+    packer.finish()
+}
+
+/// Adds entries to a layer's tree, and their bodies to its blob.
+pub(crate) struct LayerPacker<'p, W: Write> {
+    builder: LayerBuilder,
+    chunk_size: u32,
+    packer: Packer<'p, W>,
+}
+
+impl<'p, W: Write> LayerPacker<'p, W> {
+    pub(crate) fn new(rules: Rules, chunk_size: u32, packer: Packer<'p, W>) -> Self {
+        Self { builder: LayerBuilder::new(rules), chunk_size, packer }
+    }
+
+    /// Adds an entry. `read` fills a buffer with the next bytes of its body.
+    pub(crate) fn add(
+        &mut self,
+        entry: Entry,
+        mut read: impl FnMut(&mut [u8]) -> Result<(), TarError>,
+    ) -> Result<(), StreamError> {
+        let Self { builder, chunk_size, packer } = self;
         let size = entry.size;
         let body = LayerBuilder::wants_body(&entry).then(|| packer.begin(size));
         // Adds the entry first, so that an invalid one fails before its data is processed.
         builder.add(entry, body)?;
-        let Some(body) = body else { continue };
+        let Some(body) = body else { return Ok(()) };
         let mut left = size;
         while left > 0 {
-            let len = left.min(u64::from(chunk_size));
+            let len = left.min(u64::from(*chunk_size));
             left -= len;
             let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
-            archive.read_body_exact(&mut chunk)?;
+            read(&mut chunk)?;
             packer.push(body, chunk)?;
             packer.placed().for_each(|placed| builder.place_chunk(placed));
         }
+        Ok(())
     }
-    archive.drain()?;
-    let Packed { bodies, placed, blob } = packer.finish()?;
-    placed.into_iter().for_each(|placed| builder.place_chunk(placed));
-    Ok((builder.finish()?, bodies, blob))
+
+    /// Returns the tree, the digests of the file contents, and the blob.
+    pub(crate) fn finish(mut self) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), StreamError> {
+        let Packed { bodies, placed, blob } = self.packer.finish()?;
+        placed.into_iter().for_each(|placed| self.builder.place_chunk(placed));
+        Ok((self.builder.finish()?, bodies, blob))
+    }
 }
 
 /// The compression of a layer, detected from its first bytes because manifests are sometimes wrong.
