@@ -12,6 +12,7 @@ pub mod mount;
 pub mod optimize;
 pub mod progress;
 
+mod artifact;
 mod assembly;
 mod bundle;
 mod download;

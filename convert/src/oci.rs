@@ -23,6 +23,8 @@ pub mod names {
     pub const NYDUS_CONFIG: &str = "application/vnd.nydus.image.config.v1+json";
     /// Artifact type of the Nydus manifests in such an index.
     pub const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
+    /// Artifact type of a CNCF ModelPack model.
+    pub(crate) const MODEL_MANIFEST: &str = "application/vnd.cncf.model.manifest.v1+json";
     /// Docker manifest.
     pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
     /// Docker index.

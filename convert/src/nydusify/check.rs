@@ -12,8 +12,9 @@ use nydus_rafs::{Compressor, Version};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
+use super::artifact;
 use super::fetch::{self, FetchedManifest, PlatformFilter, bootstrap_layer, diff_ids};
-use super::layer::{self, BuildContext, CpuPriority};
+use super::layer::{self, BuildContext, CpuPriority, Input};
 use super::location::Location;
 use super::progress::Progress;
 use super::readback;
@@ -72,7 +73,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     };
     let config = manifest(location, image).await.context("the manifest is not that of a nydus image")?;
     if let Some((origin, source)) = &source {
-        let wanted = fetch::config(origin, &source.manifest.config).await?;
+        let wanted = image_config(origin, source).await?;
         compare_runtime_config(&config, &wanted).context("the image's configuration differs from the source's")?;
     }
     let boot = readback::bootstrap(location, bootstrap).await.context("the bootstrap cannot be read")?;
@@ -127,7 +128,7 @@ async fn save_documents(
     for image in found {
         let bootstrap = bootstrap_layer(image);
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };
-        let config = fetch::config(location, &image.manifest.config).await?;
+        let config = image_config(location, image).await?;
         write(&format!("{kind}_manifest.json"), &serde_json::to_vec_pretty(&image.manifest)?)?;
         write(&format!("{kind}_config.json"), &serde_json::to_vec_pretty(&config)?)?;
         if let Some(index) = index {
@@ -142,6 +143,14 @@ async fn save_documents(
         }
     }
     Ok(())
+}
+
+/// Returns the configuration of an image, or the one that a conversion gives an artifact, whose own need not be JSON.
+async fn image_config(location: &Location, found: &FetchedManifest) -> anyhow::Result<serde_json::Value> {
+    match artifact::is_artifact(&found.manifest) {
+        true => artifact::config(&found.descriptor),
+        false => fetch::config(location, &found.manifest.config).await,
+    }
 }
 
 /// Returns the digests of the blobs that a layer provides or refers to.
@@ -192,19 +201,16 @@ async fn expected(
     if source.manifest.layers.iter().any(Descriptor::is_nydus) {
         bail!("it is a nydus image itself: name the original");
     }
-    fetch::reject_artifact(&source.manifest)?;
-    let config = fetch::config(origin, &source.manifest.config).await?;
-    let diff_ids = diff_ids(&config, source.manifest.layers.len())?;
+    let (_, inputs) = Input::all(origin, source).await?;
     let (mut layers, mut bodies) = (Vec::new(), Vec::new());
-    for (number, (layer, diff_id)) in source.manifest.layers.iter().zip(&diff_ids).enumerate() {
+    for (number, input) in inputs.iter().enumerate() {
         let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-        let bar = progress.layer(&layer.digest, layer.size);
+        let bar = progress.layer(&input.layer().digest, input.size());
         bar.set_status("reading");
         let out = build.spool()?;
         let result =
-            layer::convert_layer(build, origin, layer, (Some(diff_id), rules), CpuPriority::Normal, out, bar.clone())
-                .await;
-        let result = result.with_context(|| layer.to_string())?;
+            layer::convert_layer(build, origin, input, (true, rules), CpuPriority::Normal, out, bar.clone()).await;
+        let result = result.map_err(|error| input.blame(error))?;
         bar.end("read");
         layers.push(result.layer);
         bodies.push(result.bodies);

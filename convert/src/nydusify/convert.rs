@@ -1,4 +1,4 @@
-//! `nydusify convert`: converts an image to RAFS. Source and target are in a registry or an OCI layout.
+//! `nydusify convert`: converts an image, or an artifact of files, to RAFS. Source and target are in a registry or an OCI layout.
 //!
 //! The layers of a platform are fetched and converted concurrently, largest first, as many as memory allows. If the target repository is
 //! empty, each blob is uploaded while it is built; otherwise only if its digest is missing there. It is read back and verified while other
@@ -19,13 +19,14 @@ use nydus_registry::registry::Reference;
 use serde::Serialize;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::artifact;
 use super::assembly::{self, Prefetch};
 use super::copy;
 use super::dictionary::ChunkDict;
 use super::draft::{Draft, join};
 pub use super::fetch::PlatformFilter;
-use super::fetch::{self, FetchedManifest, diff_ids};
-use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority};
+use super::fetch::{self, FetchedManifest};
+use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
 use super::location::Location;
 use super::marker::UploadMarker;
 use super::progress::{LayerBar, Progress};
@@ -116,6 +117,16 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
         .await
         .with_context(|| format!("reading {}", request.source))?;
     metrics.source_pull_elapsed = nanos(start.elapsed());
+    if found.iter().any(|found| artifact::is_artifact(&found.manifest)) {
+        if request.refer {
+            bail!("--oci-ref needs the gzip layers of an image, and the source is an artifact: remove the flag");
+        }
+        if request.merge_platform {
+            bail!("--merge-platform would make containerd pull the artifact instead of the image: remove the flag");
+        }
+    }
+    let found = found.into_iter().map(|found| artifact::per_platform(found, &request.wanted));
+    let found = found.collect::<anyhow::Result<Vec<_>>>()?;
     let pool = Pool::for_this_machine().context("starting worker threads")?;
     let build = BuildContext {
         pool: Arc::new(pool),
@@ -133,7 +144,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     let upload_early = !request.refer && !marker.exists() && destination.is_new().await && marker.create().is_ok();
     let mut manifests = Vec::new();
     let mut originals = Vec::new();
-    for mut found in found {
+    for mut found in found.into_iter().flatten() {
         if request.merge_platform {
             copy::image(&request.origin, &destination, &found, &request.work_dir, progress).await?;
             destination.put(&found.descriptor.digest, &found.descriptor.media_type, &found.bytes).await?;
@@ -201,24 +212,22 @@ impl Image<'_> {
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
             return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
         }
-        let FetchedManifest { descriptor, manifest, .. } = source;
-        if let Some(layer) = manifest.layers.iter().find(|layer| layer.is_nydus()) {
+        if let Some(layer) = source.manifest.layers.iter().find(|layer| layer.is_nydus()) {
             bail!(
                 "layer {} is a Nydus layer with plain layers on top: build on the original image and convert that",
                 layer.digest
             );
         }
-        fetch::reject_artifact(&manifest)?;
         let start = Instant::now();
-        let mut config = fetch::config(&self.request.origin, &manifest.config).await?;
-        let diff_ids = diff_ids(&config, manifest.layers.len())?;
+        let (mut config, inputs) = Input::all(&self.request.origin, &source).await?;
+        let FetchedManifest { descriptor, manifest, .. } = source;
         metrics.source_pull_elapsed += nanos(start.elapsed());
         let start = Instant::now();
         metrics.source_image_size += manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
         let docker = !self.request.oci && manifest.media_type == names::DOCKER_MANIFEST;
-        let (converted, receivers) = manifest.layers.iter().map(|_| oneshot::channel()).unzip();
+        let (converted, receivers) = inputs.iter().map(|_| oneshot::channel()).unzip();
         let ((checked, pushed), assembled) = tokio::try_join!(
-            async { Ok((self.layers(&manifest.layers, &diff_ids, converted).await?, start.elapsed())) },
+            async { Ok((self.layers(&inputs, converted).await?, start.elapsed())) },
             self.assemble(receivers, &mut config, docker)
         )?;
         let Assembled { draft, source } = assembled;
@@ -274,22 +283,20 @@ impl Image<'_> {
     /// with the other conversions. Each converted layer is sent to `converted` at once.
     async fn layers(
         &self,
-        layers: &[Descriptor],
-        diff_ids: &[String],
+        inputs: &[Input],
         converted: Vec<oneshot::Sender<ConvertedLayer>>,
     ) -> anyhow::Result<Vec<CheckedBlob>> {
         let per_layer = chunks_in_memory(self.build.pool.threads(), self.build.recipe.chunk_size);
         let concurrency = (CHUNK_MEMORY / per_layer).clamp(1, MAX_LAYERS);
         let permits = |count: u64| Semaphore::new(usize::try_from(count).expect("a small number"));
         let (converting, pushing) = (permits(concurrency), permits(MAX_LAYERS));
-        let mut work: Vec<_> = layers.iter().zip(diff_ids).zip(converted).enumerate().collect();
-        work.sort_by_key(|(_, ((layer, _), _))| std::cmp::Reverse(layer.size));
+        let mut work: Vec<_> = inputs.iter().zip(converted).enumerate().collect();
+        work.sort_by_key(|(_, (input, _))| std::cmp::Reverse(input.size()));
         let priorities = std::iter::once(CpuPriority::Normal).chain(std::iter::repeat(CpuPriority::Low));
-        let work = work.into_iter().zip(priorities).map(|((number, ((layer, diff_id), sender)), slot)| {
+        let work = work.into_iter().zip(priorities).map(|((number, (input, sender)), slot)| {
             let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-            let options = (self.request.verify.then_some(diff_id.as_str()), rules, slot);
-            let work = self.layer(layer, options, sender, (&converting, &pushing));
-            async { work.await.with_context(|| layer.to_string()) }
+            let work = self.layer(input, (rules, slot), sender, (&converting, &pushing));
+            async { work.await.map_err(|error| input.blame(error)) }
         });
         let checked = futures::future::try_join_all(work).await?;
         Ok(checked.into_iter().flatten().collect())
@@ -298,22 +305,22 @@ impl Image<'_> {
     /// Converts one layer, sends it to `sender`, and uploads its blob during or after the conversion.
     async fn layer(
         &self,
-        layer: &Descriptor,
-        (diff_id, rules, slot): (Option<&str>, Rules, CpuPriority),
+        input: &Input,
+        (rules, slot): (Rules, CpuPriority),
         sender: oneshot::Sender<ConvertedLayer>,
         (converting, pushing): (&Semaphore, &Semaphore),
     ) -> anyhow::Result<Option<CheckedBlob>> {
         let permit = converting.acquire().await.context("stopped")?;
-        let bar = self.progress.layer(&layer.digest, layer.size);
+        let bar = self.progress.layer(&input.layer().digest, input.size());
         bar.set_status("converting");
         let out = self.build.spool()?;
         let tail = self.upload_early.then(|| out.tail());
         // Keeps the sender alive, so that this layer's error is reported before that of the closed channel.
         let mut sender = Some(sender);
         let converting = async {
-            let origin = &self.request.origin;
+            let Request { origin, verify, .. } = self.request;
             let converted =
-                layer::convert_layer(self.build, origin, layer, (diff_id, rules), slot, out, bar.clone()).await?;
+                layer::convert_layer(self.build, origin, input, (*verify, rules), slot, out, bar.clone()).await?;
             drop(permit);
             let blob = BuiltBlob::of(&converted);
             if let Some(sender) = sender.take() {
@@ -333,7 +340,7 @@ impl Image<'_> {
             Some(begun) => begun,
             None => (pushing.acquire().await.context("stopped")?, None),
         };
-        self.push(layer, blob, begun, &bar).await
+        self.push(input.layer(), blob, begun, &bar).await
     }
 
     /// Finishes the upload of a layer's blob, and verifies it.

@@ -18,6 +18,14 @@ use crate::oci::Descriptor;
 /// The limit of downloaded bytes that wait for the consumer.
 const MAX_BUFFERED: u32 = 2 << 20;
 
+/// Rejects a layer whose digest [`fetch`] cannot check.
+pub(super) fn require_sha256(layer: &Descriptor) -> anyhow::Result<()> {
+    if let Some((kind, _)) = layer.digest.split_once(':').filter(|(kind, _)| *kind != "sha256") {
+        bail!("unsupported digest algorithm {kind}: push the source image with sha256 digests");
+    }
+    Ok(())
+}
+
 /// Streams a blob into `download` and checks its digest and size. Resumes interrupted transfers.
 pub(super) async fn fetch(
     location: Location,

@@ -19,7 +19,7 @@ const MAX_PLATFORM_LOOKUPS: usize = 16;
 const MAX_DEPTH: usize = 8;
 
 /// A manifest and its descriptor.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct FetchedManifest {
     pub(super) descriptor: Descriptor,
     pub(super) manifest: Manifest,
@@ -167,6 +167,13 @@ impl PlatformFilter {
             let all: Vec<_> = images().filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).collect();
             if all.is_empty() { "none".to_owned() } else { all.join(", ") }
         };
+        // A model needs no platform. Next to an image it is an attachment, as signatures are.
+        let is_model = |entry: &&Descriptor| entry.artifact_type.as_deref() == Some(names::MODEL_MANIFEST);
+        if images().next().is_none()
+            && let [model] = index.manifests.iter().filter(is_model).collect::<Vec<_>>()[..]
+        {
+            return Ok(vec![Descriptor { platform: None, ..model.clone() }]);
+        }
         match self {
             Self::All => {
                 let all: Vec<_> = images().cloned().collect();
@@ -207,7 +214,8 @@ pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let invalid = manifest.layers.iter().find(|layer| declared_compression(&layer.media_type).is_err());
     match invalid {
         Some(layer) if !known => bail!(
-            "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`",
+            "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`; \
+             to convert it as a file, push it with the annotation org.opencontainers.image.title",
             layer.digest,
             layer.media_type
         ),

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-use super::download::{DownloadReader, channel, fetch};
-use super::fetch::declared_compression;
+use super::artifact::{self, Group};
+use super::download::{DownloadReader, channel, fetch, require_sha256};
+use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact};
 use super::location::Location;
 use super::progress::LayerBar;
 use super::spool::Spool;
@@ -23,12 +24,63 @@ use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
 use crate::hashing::Hashing;
 use crate::layer::reference::{self, IndexedLayer};
-use crate::layer::stream::{self, LayerCompression, StreamError};
+use crate::layer::stream::{self, LayerCompression, LayerPacker, StreamError};
 use crate::layer::{Layer, Rules};
 use crate::oci::Descriptor;
 use crate::pack::{BodyDigest, Packer, Pool};
 use crate::priority;
 use crate::recipe::Recipe;
+
+/// The source of one blob.
+#[derive(Debug)]
+pub(super) enum Input {
+    /// A layer of an image.
+    Layer { layer: Box<Descriptor>, diff_id: String },
+    /// Layers of an artifact.
+    Files(Group),
+}
+
+impl Input {
+    /// Returns the image configuration of `source` and its inputs, lowest first.
+    pub(super) async fn all(
+        location: &Location,
+        source: &FetchedManifest,
+    ) -> anyhow::Result<(serde_json::Value, Vec<Self>)> {
+        let manifest = &source.manifest;
+        if artifact::is_artifact(manifest) {
+            let inputs = Group::all(manifest)?.into_iter().map(Self::Files).collect();
+            return Ok((artifact::config(&source.descriptor)?, inputs));
+        }
+        reject_artifact(manifest)?;
+        let config = config(location, &manifest.config).await?;
+        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?);
+        Ok((config, layers.map(|(layer, diff_id)| Self::Layer { layer: Box::new(layer.clone()), diff_id }).collect()))
+    }
+
+    /// Returns the layer, or the first of several.
+    pub(super) fn layer(&self) -> &Descriptor {
+        match self {
+            Self::Layer { layer, .. } => layer,
+            Self::Files(group) => group.first(),
+        }
+    }
+
+    /// Returns the stored size.
+    pub(super) fn size(&self) -> u64 {
+        match self {
+            Self::Layer { layer, .. } => layer.size,
+            Self::Files(group) => group.size(),
+        }
+    }
+
+    /// Names the layer in `error`. A group has done so itself, since only it knows which of its layers failed.
+    pub(super) fn blame(&self, error: anyhow::Error) -> anyhow::Error {
+        match self {
+            Self::Layer { layer, .. } => error.context(layer.to_string()),
+            Self::Files(_) => error,
+        }
+    }
+}
 
 /// A converted layer.
 #[derive(Debug)]
@@ -66,54 +118,90 @@ pub(super) enum CpuPriority {
     Low,
 }
 
-/// Fetches a layer and converts it into `out`. Checks the uncompressed digest against `diff_id`, if given.
+/// Fetches `source` and converts it into `out`. With `check`, compares a layer's uncompressed digest with its diff ID.
 pub(super) async fn convert_layer(
     build: &BuildContext,
     location: &Location,
-    source: &Descriptor,
-    (diff_id, rules): (Option<&str>, Rules),
+    source: &Input,
+    (check, rules): (bool, Rules),
     cpu_priority: CpuPriority,
     out: Spool,
     bar: LayerBar,
 ) -> anyhow::Result<ConvertedLayer> {
-    let declared_compression = declared_compression(&source.media_type)?;
-    if let Some((kind, _)) = source.digest.split_once(':').filter(|(kind, _)| *kind != "sha256") {
-        bail!("unsupported digest algorithm {kind}: push the source image with sha256 digests");
-    }
-    let (download, input) = channel();
-    let fetching = tokio::spawn(fetch(location.clone(), source.clone(), download, bar.clone()));
     let build = build.clone();
-    let (original, weight) = (source.digest.clone(), source.size);
-    let check = diff_id.is_some();
+    let converted = match source {
+        Input::Layer { layer, diff_id } => {
+            let declared_compression = declared_compression(&layer.media_type)?;
+            require_sha256(layer)?;
+            let (download, input) = channel();
+            let fetching = fetch(location.clone(), Descriptor::clone(layer), download, bar.clone());
+            let (original, weight) = (layer.digest.clone(), layer.size);
+            let work = move || match build.refer {
+                true => refer(&build, input, out, rules, original),
+                false => convert(&build, (input, out), declared_compression, (rules, weight), check),
+            };
+            let (converted, plain) = while_fetching(fetching, cpu_priority, work).await?;
+            if let Some(plain) = plain.filter(|_| check).map(|plain| format!("sha256:{plain}"))
+                && plain != *diff_id
+            {
+                bail!(
+                    "diff ID mismatch: uncompressed it has the digest {plain}, the image's configuration says \
+                     {diff_id}; push the source image again"
+                );
+            }
+            converted
+        }
+        Input::Files(group) => {
+            // Each waiting reader buffers data, so the downloads stay only one layer ahead.
+            let (sender, readers) = mpsc::channel(1);
+            let fetching = group.clone().fetch(location.clone(), sender, bar.clone());
+            let group = group.clone();
+            while_fetching(fetching, cpu_priority, move || convert_files(&build, &group, (readers, out), rules)).await?
+        }
+    };
+    bar.done();
+    Ok(converted)
+}
+
+/// Runs `work`, which reads what `fetching` downloads.
+async fn while_fetching<T: Send + 'static>(
+    fetching: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    cpu_priority: CpuPriority,
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let fetching = tokio::spawn(fetching);
     let (sender, converted) = oneshot::channel();
     // Needs a dedicated thread, because a lowered priority cannot be raised again.
     let work = move || {
         if cpu_priority == CpuPriority::Low {
             priority::lower_thread_priority();
         }
-        let done = match build.refer {
-            true => refer(&build, input, out, rules, original),
-            false => convert(&build, (input, out), declared_compression, (rules, weight), check),
-        };
         // If the receiver is gone, it reports its own error.
-        drop(sender.send(done));
+        drop(sender.send(work()));
     };
     std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
     let (fetched, converted) = tokio::join!(fetching, converted);
     // A download error comes first, since it explains any conversion error.
     fetched.context("the download task failed")??;
-    let (converted, plain) = converted.context("the conversion task failed")??;
-    let plain = plain.map(|plain| format!("sha256:{plain}"));
-    if let (Some(plain), Some(diff_id)) = (plain, diff_id)
-        && plain != diff_id
-    {
-        bail!(
-            "diff ID mismatch: uncompressed it has the digest {plain}, the image's configuration says \
-             {diff_id}; push the source image again"
-        );
-    }
-    bar.done();
-    Ok(converted)
+    converted.context("the conversion task failed")?
+}
+
+/// Packs the files of an artifact's layers into a blob.
+fn convert_files(
+    build: &BuildContext,
+    group: &Group,
+    (readers, out): (mpsc::Receiver<DownloadReader>, Spool),
+    rules: Rules,
+) -> anyhow::Result<ConvertedLayer> {
+    let packer = Packer::new(&build.pool, build.recipe, &build.dictionary, build.form(), out)?.weighing(group.size());
+    let mut packer = LayerPacker::new(rules, build.recipe.chunk_size, packer);
+    let packed = group.pack(readers, &mut packer).and_then(|()| Ok(packer.finish()?));
+    let (layer, bodies, blob) = packed.map_err(|error| match error.downcast_ref() {
+        Some(StreamError::Pack(_)) => error.context(build.error_context()),
+        _ => error,
+    })?;
+    let sealed = blob.seal().with_context(|| build.error_context())?;
+    build.finish(layer, bodies, sealed, None)
 }
 
 /// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.

@@ -1,5 +1,6 @@
 //! The commands of `nydusify`, against a registry with the smoke image.
 
+mod artifacts;
 mod check;
 mod chunk_dict;
 mod formats;
