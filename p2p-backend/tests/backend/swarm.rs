@@ -108,8 +108,18 @@ fn killed_node_fails_no_other_read() {
         }
         victim.kill(Signal::SIGKILL);
     });
+    // What the victim had begun to read may have died with it.
+    let pieces = |line: &str| {
+        let (start, end) = line.split_once("reading upstream")?.1.split_once("pieces=")?.1.split_once("..")?;
+        Some(end.split(' ').next()?.parse::<usize>().ok()? - start.parse::<usize>().ok()?)
+    };
+    let lost = victim.log().lines().filter_map(pieces).sum::<usize>() << 20;
     let sent = registry.sent.load(Ordering::SeqCst);
-    assert!(sent <= content.len() * 110 / 100, "the registry sent {sent} bytes of {}", content.len());
+    assert!(
+        sent <= content.len() * 105 / 100 + lost,
+        "the registry sent {sent} bytes of {}, {lost} to the victim",
+        content.len()
+    );
 }
 
 #[test]
