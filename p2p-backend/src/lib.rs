@@ -1,7 +1,7 @@
 //! The mirror daemon `nydus-p2p` as a library, and everything of [`nydus_registry`] under its released paths.
 //!
 //! `mirror` starts and stops the components. The front ends turn a request into an object and its `origin`: `proxy` for registries, and
-//! `sources` for hubs, indexes and file servers; `serve` is what they share. Below them `cache` holds the pieces, `transfer` fetches
+//! `sources` for hubs, indexes and file servers; `serve` is what they share, and `collections` makes directories and images of their files. Below them `cache` holds the pieces, `transfer` fetches
 //! them as the scheduler decides, and `cluster` connects the nodes.
 #![deny(unsafe_code)]
 
@@ -9,6 +9,8 @@
 mod cache;
 #[cfg(feature = "node")]
 pub mod cluster;
+#[cfg(feature = "mirror")]
+mod collections;
 #[cfg(feature = "swarm")]
 mod compat;
 #[cfg(feature = "mirror")]

@@ -34,6 +34,7 @@ pub use config::{Config, ConfigError, ExtraConfig, Further};
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
+use crate::collections::{self, Collections};
 use crate::origin::Origin;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallListener;
@@ -88,6 +89,7 @@ pub enum MirrorError {
 pub struct Mirror {
     server: Arc<Proxy>,
     sources: Arc<Sources>,
+    collections: Arc<Collections>,
     health: Health,
     listeners: [TcpListener; 3],
     pod_listener: Option<TcpListener>,
@@ -143,7 +145,8 @@ impl Mirror {
         let section = config.swarm.clone().unwrap_or_default();
         let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
         let registries = config.registries.iter().map(|registry| registry.name.clone());
-        let sources = extra.sources.iter().map(|source| Origin::upstream_of(&source.name));
+        let sources =
+            extra.sources.iter().map(|source| &*source.name).chain([collections::PUT_SOURCE]).map(Origin::upstream_of);
         let settings = nydus_scheduler::Config {
             grant: config.rights.grant,
             public: config.rights.public,
@@ -182,10 +185,12 @@ impl Mirror {
         ];
         let health =
             Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
+        let collections = Collections::new(&config, &extra, health.listen, keys, &server, &sources).await;
         let config::Timeouts { drain, stall, .. } = config.timeouts;
         Ok(Self {
             server,
             sources,
+            collections,
             health,
             listeners,
             pod_listener,
@@ -223,13 +228,16 @@ impl Mirror {
         });
         driver.start(node).await;
         driver.spawn(heap::trim_periodically());
-        let control = tokio::spawn(self.control.run(driver.clone()));
+        let collections = self.collections;
+        driver.spawn(collections.clone().tend());
+        let control = tokio::spawn(self.control.run(driver.clone(), collections.clone()));
         let [mirror, healthy, numbers] = self.listeners;
         let (server, measured) = (self.server.clone(), driver.clone());
         let (proxy, sources, for_pods) = (self.server.clone(), self.sources.clone(), self.sources.clone());
         let answers = Router::new().fallback(move |request: Request| async move {
             match Sources::serves(request.uri()) {
                 true => sources.answer(request, Listener::Node).await,
+                false if collections.serves(&request) => Box::pin(collections.answer(request)).await,
                 false => proxy.answer(request).await,
             }
         });
@@ -340,6 +348,7 @@ pub fn read_head(bytes: &[u8]) {
 #[doc(hidden)]
 pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
+    collections::read_names(bytes);
 }
 
 /// The cluster status routes.

@@ -3,7 +3,7 @@
 mod admission;
 mod blob;
 mod challenged;
-mod failure;
+pub(crate) mod failure;
 pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
@@ -49,12 +49,12 @@ use tags::Tags;
 
 /// Maximum number of concurrent requests.
 const MAX_REQUESTS: usize = 1024;
-const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+pub(crate) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 /// Without it a client of the referrers API filters the list again.
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 /// A registry that finds none of its types in Accept answers 404.
-static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
+pub(crate) static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
     "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*",
 );
@@ -62,8 +62,8 @@ static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
 /// State shared by the request handlers.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    parser: RequestParser,
-    driver: Arc<Driver>,
+    pub(crate) parser: RequestParser,
+    pub(crate) driver: Arc<Driver>,
     metrics: Arc<Metrics>,
     keys: AuthKeys,
     manifests: Mutex<Manifests>,
@@ -219,7 +219,13 @@ impl Proxy {
                 urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
-            ContentRequest { context: Arc::new(context), head: parsed.head, mark, daemon: parsed.daemon }
+            ContentRequest {
+                context: Arc::new(context),
+                head: parsed.head,
+                mark,
+                daemon: parsed.daemon,
+                admitted: None,
+            }
         };
         match &parsed.target {
             Target::Ping => self.forward(parsed, registry, "", "/v2/", headers, permit).await,
@@ -310,7 +316,7 @@ fn text(text: &str) -> HeaderValue {
     HeaderValue::try_from(text).expect("digests and numbers are visible ASCII")
 }
 
-fn ping() -> Response {
+pub(crate) fn ping() -> Response {
     let mut answer = Response::new(Body::from("{}"));
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer

@@ -2,6 +2,7 @@
 //!
 //! A front end is one folder with two functions. `answer` serves a caller's request, and `resolve` asks the source which object a locator
 //! names. They share the rest: `lookup` for documents and outages, `download` for files, `relay` for what is passed through.
+//! `listing` gives the same files to collections.
 
 mod client;
 mod download;
@@ -9,14 +10,14 @@ mod failure;
 mod files;
 mod hub;
 mod index;
+mod listing;
 mod lookup;
-mod path;
+pub(crate) mod path;
 mod relay;
 mod request;
 mod resume;
 mod source;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::response::Response;
@@ -28,8 +29,9 @@ use crate::mirror::config::source::{Kind, SourceConfig};
 use crate::mirror::metrics::{Metrics, ResponseLabels};
 use crate::mirror::{Config, PrepareError};
 use crate::transfer::Driver;
-pub(crate) use client::Account;
-use failure::Failure;
+pub(crate) use client::{Account, S3_SCHEME};
+pub(crate) use failure::Failure;
+pub(crate) use listing::{Listed, Located};
 use request::Request;
 use resume::SentPrefixes;
 use source::Source;
@@ -49,7 +51,7 @@ pub(crate) enum Listener {
 /// The configured sources.
 #[derive(Debug)]
 pub(crate) struct Sources {
-    by_name: BTreeMap<String, Arc<Source>>,
+    all: Vec<Arc<Source>>,
     requests: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
@@ -71,13 +73,9 @@ impl Sources {
         keys: AuthKeys,
     ) -> Result<Arc<Self>, PrepareError> {
         let sent = Arc::new(SentPrefixes::load(&config.data_dir));
-        let source = |entry: &SourceConfig| Ok((entry.name.clone(), Source::new(entry, config, driver, keys, &sent)?));
-        let by_name = sources.iter().map(source).collect::<Result<_, PrepareError>>()?;
-        Ok(Arc::new(Self {
-            by_name,
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            metrics: driver.metrics.clone(),
-        }))
+        let source = |entry: &SourceConfig| Source::new(entry, config, driver, keys, &sent);
+        let all = sources.iter().map(source).collect::<Result<_, _>>()?;
+        Ok(Arc::new(Self { all, requests: Arc::new(Semaphore::new(MAX_REQUESTS)), metrics: driver.metrics.clone() }))
     }
 
     pub(crate) fn serves(uri: &Uri) -> bool {
@@ -99,7 +97,7 @@ impl Sources {
     async fn respond(&self, request: axum::extract::Request, listener: Listener) -> Result<Response, Failure> {
         let (parts, body) = request.into_parts();
         let ((_, kind), name, rest) = route(parts.uri.path()).ok_or(Failure::Route)?;
-        let source = self.by_name.get(name).filter(|source| source.kind == kind);
+        let source = self.all.iter().find(|source| source.client.name == name && source.kind == kind);
         let source = source.ok_or_else(|| Failure::Source(name.to_owned()))?;
         let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
         let request = Request::new(&parts, rest, source.client.lends(listener))?;

@@ -9,6 +9,7 @@ pub(crate) mod blob_reader;
 pub(crate) mod context;
 mod documents;
 mod inflight;
+pub(crate) mod local;
 mod overview;
 mod peer_requests;
 mod piece_budget;
@@ -87,6 +88,7 @@ pub(crate) struct Driver {
     drained: Notify,
     /// Notified while the data directory is gone and cannot be made again.
     pub(crate) lost_data_dir: Notify,
+    pub(crate) keeper: OnceLock<Weak<dyn local::Keeper>>,
 }
 
 #[derive(Debug)]
@@ -163,6 +165,7 @@ impl Driver {
             stop: CancellationToken::new(),
             drained: Notify::new(),
             lost_data_dir: Notify::new(),
+            keeper: OnceLock::new(),
         })
     }
 

@@ -6,6 +6,8 @@
 //! | `POST /cache/prune` | [`Prune`] | [`Pruned`] |
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
+pub mod collections;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -29,6 +31,8 @@ pub struct Cache {
     /// The blobs that are files of each source.
     #[serde(default)]
     pub sources: BTreeMap<String, BTreeSet<String>>,
+    #[serde(default)]
+    pub items: Vec<collections::Item>,
 }
 
 /// A fully or partly cached blob.

@@ -314,7 +314,8 @@ pub(crate) fn loggable(url: &Url) -> String {
 }
 
 /// Returns whether `url` has a loopback host.
-pub(crate) fn is_loopback(url: &Url) -> bool {
+#[doc(hidden)]
+pub fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(url::Host::Ipv4(address)) => address.is_loopback(),
         Some(url::Host::Ipv6(address)) => address.to_canonical().is_loopback(),

@@ -194,6 +194,15 @@ impl Client {
         Self::assemble(host, http, Arc::clone(&self.0.identity), options)
     }
 
+    /// Returns a client of the same host and connections with another credential.
+    #[doc(hidden)]
+    pub fn as_user(&self, credential: Credential) -> Result<Self, RegistryError> {
+        let Inner { host, scheme, http, traffic, .. } = &*self.0;
+        let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), *scheme != Scheme::Http);
+        let options = ClientOptions { scheme: *scheme, traffic: Arc::clone(traffic), ..ClientOptions::default() };
+        Self::assemble(host, http.clone(), Arc::new(identity), options)
+    }
+
     fn assemble(
         host: &str,
         http: Http,

@@ -21,7 +21,7 @@ pub const MAX_PIECES: u32 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
-/// How the whole of an object is checked. Its name says so, to every node and in every cache: the names of the last two kinds begin with
+/// How the whole of an object is checked. Its name says so, to every node and in every cache: the names of all but the first kind begin with
 /// twelve fixed bytes, and to find content with such a sha256 takes 2^96 tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
@@ -29,17 +29,25 @@ pub enum Check {
     Sha256,
     /// The name ends with git's id of the content.
     Git,
+    /// The name ends with the beginning of the content's sha256. A caller has put it, and so it is no blob of a registry.
+    Put,
     /// The name is a hash of where the content is, and of its validator.
     None,
 }
 
 impl Object {
     const GIT: &[u8; 12] = b"shoal:gitsha";
+    const PUT: &[u8; 12] = b"shoal:putsha";
     const UNCHECKED: &[u8; 12] = b"shoal:nohash";
 
     /// Names a file by its git blob id.
     pub fn git(id: [u8; 20]) -> Self {
         Self::marked(Self::GIT, &id)
+    }
+
+    /// Names a file that a caller has put by the first 20 bytes of its sha256.
+    pub fn put(sha256: [u8; 20]) -> Self {
+        Self::marked(Self::PUT, &sha256)
     }
 
     /// Names a file by a description that changes with its content.
@@ -55,6 +63,7 @@ impl Object {
     pub fn check(&self) -> Check {
         match self.0.0.first_chunk() {
             Some(Self::GIT) => Check::Git,
+            Some(Self::PUT) => Check::Put,
             Some(Self::UNCHECKED) => Check::None,
             _ => Check::Sha256,
         }

@@ -14,8 +14,18 @@ use super::lock;
 use super::store::StoreError;
 
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 9] =
-    ["lock", "members", "forgotten", "healthy", "rights", "blobs/id", "identity", "documents", "resumes"];
+const STATE_FILES: [&str; 10] = [
+    "lock",
+    "members",
+    "forgotten",
+    "healthy",
+    "rights",
+    "blobs/id",
+    "identity",
+    "documents",
+    "resumes",
+    "collections",
+];
 
 #[derive(Debug)]
 pub(super) struct DataDir {

@@ -18,6 +18,9 @@ pub(crate) const MAX_BODY: usize = 32 << 20;
 /// The largest document, with longer links and its table.
 pub(crate) const MAX_DOCUMENT: usize = 4 * MAX_BODY;
 
+/// The header of a file's document with its locator, by which the cache is listed.
+pub(crate) const LOCATOR: &str = "locator";
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Document {
     pub(crate) head: Head,

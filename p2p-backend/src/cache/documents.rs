@@ -98,12 +98,12 @@ impl Documents {
         lock(&self.index).entries.contains_key(key)
     }
 
-    /// Returns the source and the object of each file that a document describes. Blocks.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (String, Digest)> {
+    /// Returns the documents that describe a file. Blocks.
+    pub(crate) fn files(&self) -> impl Iterator<Item = Document> {
         let small = |(key, entry): (&Digest, &Entry)| (entry.allocated <= LARGE).then_some(*key);
         let keys: Vec<Digest> = lock(&self.index).entries.iter().filter_map(small).collect();
-        let heads = keys.into_iter().filter_map(|key| Some(Document::decode(&self.peek(&key)?)?.head));
-        heads.filter_map(|head| Some((head.source, Digest(head.object?))))
+        let documents = keys.into_iter().filter_map(|key| Document::decode(&self.peek(&key)?));
+        documents.filter(|document| document.head.object.is_some())
     }
 
     /// Reads a document, which counts as a use. Blocks.

@@ -19,7 +19,7 @@ impl WholeHash {
     /// None for an object without a check.
     pub(crate) fn new(digest: Digest, size: u64) -> Option<Self> {
         let context = match Object(digest).check() {
-            Check::Sha256 => Context::new(&SHA256),
+            Check::Sha256 | Check::Put => Context::new(&SHA256),
             Check::Git => {
                 let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
                 context.update(format!("blob {size}\0").as_bytes());
@@ -34,8 +34,9 @@ impl WholeHash {
     pub(crate) fn update(&mut self, bytes: &[u8]) -> bool {
         self.context.update(bytes);
         self.left = self.left.saturating_sub(bytes.len() as u64);
-        // Both kinds of name end with the hash.
-        self.left > 0 || self.digest.0.ends_with(&self.so_far())
+        // Every kind of name ends with the hash, or with as much of it as fits.
+        let room = if Object(self.digest).check() == Check::Sha256 { 32 } else { 20 };
+        self.left > 0 || self.digest.0.ends_with(&self.so_far()[..room])
     }
 
     /// Returns the hash of the bytes up to here.
@@ -58,7 +59,8 @@ mod tests {
     fn name_selects_hash() {
         // From `printf hello | git hash-object --stdin`.
         let git = Object::git(hex::decode("b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0").unwrap().try_into().unwrap());
-        for digest in [git.0, nydus_rafs::Algorithm::Sha256.digest(b"hello")] {
+        let sha256 = nydus_rafs::Algorithm::Sha256.digest(b"hello");
+        for digest in [git.0, sha256, Object::put(*sha256.0.first_chunk().unwrap()).0] {
             for (end, matches) in [(b"llo", true), (b"lla", false)] {
                 let mut hash = WholeHash::new(digest, 5).unwrap();
                 assert!(hash.update(b"he"));

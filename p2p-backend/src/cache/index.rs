@@ -15,6 +15,7 @@ use nydus_registry::private;
 
 use super::blob::Blob;
 use super::files::{BlobDir, Stamp, is_small, stamp};
+use super::store::Retained;
 
 /// Idle small blobs that stay awake.
 pub(super) const MAX_AWAKE: usize = 1024;
@@ -104,12 +105,14 @@ impl Index {
     }
 
     /// Removes the empty blobs, and puts surplus small ones to sleep if they were last read before `time`. Returns both.
-    pub(super) fn shrink(&mut self, time: Stamp) -> Vec<Digest> {
+    ///
+    /// Retained blobs stay awake, because peers find only those.
+    pub(super) fn shrink(&mut self, time: Stamp, retained: &Retained) -> Vec<Digest> {
         let (mut removed, mut small) = (Vec::new(), Vec::new());
         for (digest, blob) in self.awake.iter().filter(|(_, blob)| blob.is_idle()) {
             if blob.is_empty() {
                 removed.push(*digest);
-            } else if blob.is_small() && blob.proved() {
+            } else if blob.is_small() && blob.proved() && !retained.contains_key(digest) {
                 small.push((blob.summary().last_read, *digest));
             }
         }

@@ -257,21 +257,28 @@ impl Table {
         let mut state = self.state();
         state.proof = Proof::None;
         let same = same.filter(|_| state.drops == proving.drops)?;
-        let (mut sources, mut sums) = (Vec::<(PieceSource, u64)>::new(), Vec::new());
-        for (number, piece) in (0..).zip(&state.pieces) {
-            let Piece::Ready { source, sum, .. } = piece else { continue };
-            sums.push(Some(*sum));
-            match sources.iter_mut().find(|(known, _)| known == source) {
-                Some((_, bytes)) => *bytes += self.length(number),
-                None => sources.push((*source, self.length(number))),
-            }
-        }
-        sources.sort_unstable();
+        let sum = |piece: &Piece| if let Piece::Ready { sum, .. } = piece { Some(*sum) } else { None };
+        let (sources, sums) = (self.sources_in(&state), state.pieces.iter().map(sum).collect::<Vec<_>>());
         if same {
             state.proof = Proof::Done;
             seal(&sums);
         }
         Some(sources)
+    }
+
+    /// Returns the bytes of the ready pieces per source.
+    pub(crate) fn sources(&self) -> Vec<(PieceSource, u64)> {
+        self.sources_in(&self.state())
+    }
+
+    fn sources_in(&self, state: &State) -> Vec<(PieceSource, u64)> {
+        let mut sources = std::collections::BTreeMap::new();
+        for (number, piece) in (0..).zip(&state.pieces) {
+            if let Piece::Ready { source, .. } = piece {
+                *sources.entry(*source).or_default() += self.length(number);
+            }
+        }
+        sources.into_iter().collect()
     }
 
     /// Releases a claimed piece.

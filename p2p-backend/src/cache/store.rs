@@ -4,6 +4,7 @@
 //! through uncached.
 
 mod inspection;
+mod retention;
 mod room;
 mod upkeep;
 
@@ -28,6 +29,7 @@ use super::index::{Index, MAX_AWAKE, Summary};
 use super::lock;
 use super::pieces::{PIECE, Sum};
 use crate::mirror::metrics::Metrics;
+pub(crate) use retention::Retained;
 pub(crate) use room::Allocation;
 use room::Space;
 pub(crate) use upkeep::Condition;
@@ -84,6 +86,9 @@ pub(crate) struct Store {
     evicted: Mutex<Evicted>,
     /// The warning about `min_free` was given, and the disk has not recovered since.
     warned: AtomicBool,
+    retained: Mutex<Arc<Retained>>,
+    /// The same for the warning that retained blobs break `keep_free`.
+    warned_of_retained: AtomicBool,
     losses: OnceLock<mpsc::UnboundedSender<Loss>>,
     metrics: Arc<Metrics>,
 }
@@ -103,6 +108,8 @@ impl Store {
             evicting: Mutex::default(),
             evicted: Mutex::default(),
             warned: AtomicBool::new(false),
+            retained: Mutex::default(),
+            warned_of_retained: AtomicBool::new(false),
             losses: OnceLock::new(),
             metrics,
         };

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::server::{DOCUMENT, DocumentRequest, MEMBER, OFFER, PIECE_REQUEST, REPORT};
+use super::server::{DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, REPORT};
 
 /// Connections per peer for piece requests, each occupied until its response ends. Reports and documents have four more.
 const MAX_PER_PEER: usize = 8;
@@ -176,7 +176,11 @@ impl Pool {
         about: DocumentRequest,
         body: Bytes,
     ) -> Result<Answer, RequestError> {
-        let path = if about == DocumentRequest::Offer { OFFER } else { DOCUMENT };
+        let path = match about {
+            DocumentRequest::Offer => OFFER,
+            DocumentRequest::Get => DOCUMENT,
+            DocumentRequest::Keep => KEEP,
+        };
         self.send(peer, address, request(address, path, body), &|| ()).await
     }
 
@@ -194,7 +198,7 @@ impl Pool {
             match request.uri().path() {
                 PIECE_REQUEST => slot.requests.clone(),
                 OFFER => slot.offers.clone(),
-                DOCUMENT => slot.documents.clone(),
+                DOCUMENT | KEEP => slot.documents.clone(),
                 _ => slot.reports.clone(),
             }
         };

@@ -9,6 +9,7 @@
 //! | `/swarm/1/reach-gossip` | an address | empty, if that address accepts a TCP connection |
 //! | `/swarm/1/offer` | the key, time and hash of a document | empty, after this node has fetched it or has no need to |
 //! | `/swarm/1/document` | the key of a document | the newest public copy, or 404 |
+//! | `/swarm/1/keep` | the name of a put, and whether to hold or drop it | how much of it this node holds |
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -65,6 +66,7 @@ pub(super) const REACH: &str = "/swarm/1/reach";
 pub(super) const REACH_GOSSIP: &str = "/swarm/1/reach-gossip";
 pub(super) const OFFER: &str = "/swarm/1/offer";
 pub(super) const DOCUMENT: &str = "/swarm/1/document";
+pub(super) const KEEP: &str = "/swarm/1/keep";
 /// Timeout for the connection to a gossip port: allows for two lost SYNs.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -83,6 +85,8 @@ pub enum DocumentRequest {
     Offer,
     /// The sender wants one.
     Get,
+    /// The receiver is to hold the files that one lists, or to drop them.
+    Keep,
 }
 
 /// Handles messages from members.
@@ -285,8 +289,12 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
-            OFFER | DOCUMENT => {
-                let request = if path == OFFER { DocumentRequest::Offer } else { DocumentRequest::Get };
+            OFFER | DOCUMENT | KEEP => {
+                let request = match path.as_str() {
+                    OFFER => DocumentRequest::Offer,
+                    KEEP => DocumentRequest::Keep,
+                    _ => DocumentRequest::Get,
+                };
                 let answer = self.handler.asked_about_document(from, request, body).await;
                 answer.map_or_else(
                     || status(StatusCode::NOT_FOUND, "no such document"),

@@ -111,7 +111,9 @@ struct WrittenConfig {
     #[serde(rename = "registry")]
     registries: Vec<Registry>,
     swarm: Option<cluster::Config>,
-    /// [`ExtraConfig`] reads these two.
+    /// [`ExtraConfig`] reads these three.
+    #[serde(rename = "trust_peer_sums")]
+    _trust_peer_sums: IgnoredAny,
     #[serde(rename = "pod_listen")]
     _pod_listen: IgnoredAny,
     #[serde(rename = "source")]
@@ -152,6 +154,7 @@ impl Default for WrittenConfig {
             swarm,
             keep_free,
             min_free,
+            _trust_peer_sums: IgnoredAny,
             _pod_listen: IgnoredAny,
             _sources: IgnoredAny,
         }
@@ -257,11 +260,19 @@ pub struct ExtraConfig {
     /// The address for callers that may use only the sources.
     pub(crate) pod_listen: Option<SocketAddr>,
     pub(crate) sources: Vec<SourceConfig>,
+    /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
+    pub(crate) trust_peer_sums: bool,
 }
 
 impl Default for ExtraConfig {
     fn default() -> Self {
-        Self { whole_blob: WHOLE_BLOB, limits: Limits::default(), pod_listen: None, sources: Vec::new() }
+        Self {
+            whole_blob: WHOLE_BLOB,
+            limits: Limits::default(),
+            pod_listen: None,
+            sources: Vec::new(),
+            trust_peer_sums: false,
+        }
     }
 }
 
@@ -283,6 +294,8 @@ impl ExtraConfig {
             pod_listen: Option<SocketAddr>,
             #[serde(default)]
             source: Vec<SourceConfig>,
+            #[serde(default)]
+            trust_peer_sums: bool,
         }
         let file: File =
             from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
@@ -294,7 +307,13 @@ impl ExtraConfig {
         let limits = Limits::new(None, file.keep_free, file.min_free);
         let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
         source::check(&file.source)?;
-        Ok(Self { whole_blob, limits, pod_listen: file.pod_listen, sources: file.source })
+        Ok(Self {
+            whole_blob,
+            limits,
+            pod_listen: file.pod_listen,
+            sources: file.source,
+            trust_peer_sums: file.trust_peer_sums,
+        })
     }
 }
 

@@ -4,6 +4,9 @@
 //! | --- | --- |
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
 //! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_registry::control`] |
+//! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_registry::control::collections`] |
+
+mod collections;
 
 use std::collections::HashSet;
 use std::io;
@@ -18,12 +21,13 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
 use nydus_rafs::Digest;
-use nydus_registry::control::{Prune, Pruned, SOCKET, Verify};
+use nydus_registry::control::{Cache, Prune, Pruned, SOCKET, Verify};
 use nydus_registry::private;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
+use crate::collections::Collections;
 use crate::transfer::Driver;
 
 /// Interval between checks that the socket exists.
@@ -61,15 +65,19 @@ impl Control {
     }
 
     /// Serves until dropped, and makes the socket again if it is deleted.
-    pub(crate) async fn run(mut self, driver: Arc<Driver>) {
+    pub(crate) async fn run(mut self, driver: Arc<Driver>, collections: Arc<Collections>) {
+        let listed = collections.clone();
         let mut router = Router::new()
-            .route("/cache", get(list))
+            .route("/cache", get(move |driver| list(driver, listed)))
             .route("/cache/prune", post(prune))
             .route("/cache/verify", post(verify));
         if self.in_cluster {
             router = router.route("/swarm/forget/{digest}", post(forget));
         }
-        let router = router.layer(DefaultBodyLimit::max(MAX_BODY)).with_state(driver.clone());
+        let router = router
+            .with_state(driver.clone())
+            .merge(collections::routes(collections))
+            .layer(DefaultBodyLimit::max(MAX_BODY));
         loop {
             if let Some(listener) = self.listener.take() {
                 tokio::select! {
@@ -98,13 +106,10 @@ async fn forget(State(driver): State<Arc<Driver>>, Part(digest): Part<String>) -
     Ok((StatusCode::ACCEPTED, Json(driver.forget(digest))).into_response())
 }
 
-async fn list(State(driver): State<Arc<Driver>>) -> Reply {
+async fn list(State(driver): State<Arc<Driver>>, collections: Arc<Collections>) -> Reply {
     blocking(move || {
-        let mut cache = driver.store.describe();
-        for (source, digest) in driver.documents.files().filter(|(_, digest)| driver.store.has(digest)) {
-            cache.sources.entry(source).or_default().insert(digest.to_string());
-        }
-        cache
+        let (items, sources) = collections.items();
+        Cache { items, sources, ..driver.store.describe() }
     })
     .await
 }

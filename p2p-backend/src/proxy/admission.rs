@@ -35,16 +35,29 @@ pub(super) struct ContentRequest {
     pub(super) mark: Option<[u8; 32]>,
     /// The caller, if it is this node's nydusd.
     pub(super) daemon: Option<Name>,
+    /// The size, if another front end has admitted the caller.
+    pub(super) admitted: Option<u64>,
 }
 
 impl Proxy {
+    /// Returns the size of a blob if the caller may read it.
+    pub(crate) async fn admit_blob(self: &Arc<Self>, context: &FetchContext) -> Result<u64, Failure> {
+        self.driver.wake(context.digest()).await;
+        let context = Arc::new(context.clone());
+        let content = ContentRequest { context, head: true, mark: None, daemon: None, admitted: None };
+        Ok(self.admit(&content, None).await?.0)
+    }
+
     /// Returns the size of the content if the caller may read it, and the pieces of the bytes `first` that are in flight by then.
     pub(super) async fn admit(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
-        let ContentRequest { context, mark, .. } = content;
+        let ContentRequest { context, mark, admitted, .. } = content;
+        if let Some(size) = admitted {
+            return Ok((*size, Held::new()));
+        }
         let count = |result| self.metrics.checks.get_or_create(&CheckLabel { result }).inc();
         let known = self.driver.auth_cache(|cache, now| match cache.lookup(&context.access, now) {
             Authorization::Unknown => match cache.lookup(&context.access.by(ANONYMOUS_TOKEN), now) {

@@ -7,13 +7,15 @@ use std::time::Instant;
 use axum::body::Body;
 use axum::response::Response;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
+use super::request::daemon;
 use super::{CONTENT_DIGEST, Proxy, etag, lock, text};
 use crate::cache::store::Pin;
 use crate::proxy::failure::Failure;
@@ -28,6 +30,19 @@ use crate::transfer::verification::Verification;
 use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 
 impl Proxy {
+    /// Answers a request for a blob of `size` bytes, whose caller another front end has admitted.
+    pub(crate) async fn admitted_blob(
+        self: &Arc<Self>,
+        context: FetchContext,
+        size: u64,
+        request: &Parts,
+    ) -> Result<Response, Failure> {
+        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        let (head, daemon) = (request.method == Method::HEAD, daemon(&request.headers));
+        let content = ContentRequest { context: Arc::new(context), head, mark: None, daemon, admitted: Some(size) };
+        self.blob(&content, &request.headers, permit).await
+    }
+
     pub(super) async fn blob(
         self: &Arc<Self>,
         content: &ContentRequest,

@@ -174,18 +174,14 @@ impl RequestParser {
             mark: secret(&MARK),
             no_peer: headers.contains_key(NO_PEER),
             verifies: headers.contains_key(VERIFIES),
-            daemon: headers.get(offload::HEADER).and_then(|name| name.to_str().ok()?.parse().ok()).map(offload::Name),
-            // Dragonfly takes 0 for no priority.
-            urgency: match headers.get(PRIORITY).map(HeaderValue::as_bytes) {
-                Some(b"1" | b"2" | b"3") => Urgency::Prefetch,
-                _ => Urgency::Demand,
-            },
+            daemon: daemon(headers),
+            urgency: urgency(headers),
             hops,
         })
     }
 
     /// Determines the target registry. The host of a proxy-style absolute URI takes precedence.
-    fn registry(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, Refused> {
+    pub(crate) fn registry(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, Refused> {
         let from_query = uri.query().and_then(|query| {
             url::form_urlencoded::parse(query.as_bytes())
                 .find(|(key, _)| key == "ns")
@@ -207,6 +203,18 @@ impl RequestParser {
         let host = named.split_once("://").map_or(named.as_str(), |(_, rest)| rest);
         let name = canonical(host.split('/').next().unwrap_or_default());
         if self.registries.contains(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+    }
+}
+
+pub(super) fn daemon(headers: &HeaderMap) -> Option<offload::Name> {
+    headers.get(offload::HEADER).and_then(|name| name.to_str().ok()?.parse().ok()).map(offload::Name)
+}
+
+pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
+    // Dragonfly takes 0 for no priority.
+    match headers.get(PRIORITY).map(HeaderValue::as_bytes) {
+        Some(b"1" | b"2" | b"3") => Urgency::Prefetch,
+        _ => Urgency::Demand,
     }
 }
 
@@ -281,7 +289,7 @@ fn is_foreign_digest(text: &str) -> bool {
     })
 }
 
-fn is_tag(text: &str) -> bool {
+pub(crate) fn is_tag(text: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     text.len() <= 128
         && text.bytes().next().is_some_and(word)

@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use url::Url;
 
 use super::Listener;
-use super::files::s3::S3Key;
+use super::files::s3::{S3Key, region_of};
 use crate::cache::document::{Document, Head, MAX_BODY};
 use crate::mirror::PrepareError;
 use crate::mirror::config::source::{Lend, SourceConfig};
@@ -43,6 +43,9 @@ const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BODY: usize = 4096;
 /// So many documents beyond so many bytes are received at once.
 const LARGE: (usize, usize) = (4, 2 << 20);
+
+/// Marks a caller's S3 key in place of `Basic`: it signs requests, and is not sent.
+pub(crate) const S3_SCHEME: &str = "Shoal-S3 ";
 
 /// A lent account.
 pub(crate) enum Account {
@@ -83,6 +86,8 @@ pub(super) struct SourceClient {
     pub(super) received: Counter,
     account: Option<Account>,
     lends_to_pods: bool,
+    /// For callers' S3 keys.
+    region: String,
     large: Arc<Semaphore>,
 }
 
@@ -146,7 +151,12 @@ impl SourceClient {
     ) -> Result<Self, PrepareError> {
         let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
         let (name, account, large) = (config.name.clone(), Account::of(config)?, Arc::new(Semaphore::new(LARGE.0)));
-        Ok(Self { name, url, client, received, account, lends_to_pods, large })
+        let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone()).unwrap_or_else(|| region_of(&url));
+        Ok(Self { name, url, client, received, account, lends_to_pods, region, large })
+    }
+
+    pub(super) fn lends_s3(&self) -> bool {
+        matches!(self.account, Some(Account::S3(_)))
     }
 
     pub(super) fn lends(&self, listener: Listener) -> bool {
@@ -197,10 +207,20 @@ impl SourceClient {
             sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
                 Some(Account::S3(key)) => key.sign(&request.method, &request.url, SystemTime::now()),
                 Some(Account::Header(value)) => header(value),
-                None => credential.authorization.as_ref().map(header).unwrap_or_default(),
+                None => match credential.authorization.as_ref().map(|value| (value, self.s3_key(value))) {
+                    Some((_, Some(key))) => key.sign(&request.method, &request.url, SystemTime::now()),
+                    Some((value, None)) => header(value),
+                    None => HeaderMap::new(),
+                },
             });
         }
         sent
+    }
+
+    fn s3_key(&self, authorization: &HeaderValue) -> Option<S3Key> {
+        let encoded = authorization.as_bytes().strip_prefix(S3_SCHEME.as_bytes())?;
+        let account = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).ok()?).ok()?;
+        account.split_once(':').map(|(id, secret)| S3Key::new(id, secret, &self.region))
     }
 
     /// Requests a document, and reads all of it.

@@ -108,7 +108,7 @@ impl Source {
     }
 
     /// Returns the access and the size of a file that can be read in pieces.
-    fn shared(&self, file: &File) -> Option<(Access, u64)> {
+    pub(super) fn shared(&self, file: &File) -> Option<(Access, u64)> {
         let origin = Origin::Source { name: &self.client.name, locator: &file.locator }.to_string();
         let size = file
             .document

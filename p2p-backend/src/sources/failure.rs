@@ -12,7 +12,7 @@ use crate::cache::document::Document;
 use crate::transfer::upstream::UpstreamError;
 
 #[derive(Debug, Clone, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     #[error("not a route of a source; these begin with /hf/NAME/, /pypi/NAME/simple/ and /files/NAME/")]
     Route,
     #[error("no source {0:?} of this kind is configured on this mirror; add a [[source]] entry to its configuration")]
@@ -33,6 +33,10 @@ pub(super) enum Failure {
         "the source keeps sending other bytes than the hash that it states for this file; it is asked again in a minute"
     )]
     Corrupt,
+    #[error(
+        "the file cannot be shared: its server states no strong ETag or no length, or its path is too long; download it directly"
+    )]
+    Unshared,
     #[error("{0}")]
     Upstream(Arc<UpstreamError>),
     /// The source's own refusal or failure, which is relayed.
@@ -47,9 +51,9 @@ impl From<UpstreamError> for Failure {
 }
 
 impl Failure {
-    pub(super) fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Self::Route | Self::Source(_) | Self::Path => StatusCode::BAD_REQUEST,
+            Self::Route | Self::Source(_) | Self::Path | Self::Unshared => StatusCode::BAD_REQUEST,
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Body(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,

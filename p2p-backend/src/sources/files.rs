@@ -1,5 +1,6 @@
 //! The front end for files of HTTP and S3 servers: `/files/NAME/PATH`.
 
+mod bucket;
 pub(super) mod s3;
 
 use std::sync::Arc;

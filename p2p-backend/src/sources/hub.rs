@@ -4,6 +4,7 @@
 
 mod api;
 mod file;
+mod listing;
 mod route;
 mod tree;
 
@@ -23,6 +24,7 @@ use super::source::Source;
 use crate::cache::document::Document;
 use crate::origin::Credential;
 pub(super) use file::resolve;
+pub(super) use listing::{describe, list, split};
 use route::Route;
 
 const COMMIT: &str = "x-repo-commit";

@@ -7,7 +7,7 @@ use url::Url;
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Returns the one spelling of a percent-encoded path; none if a server could take it for a step upwards.
-pub(super) fn canonical(path: &str) -> Option<String> {
+pub(crate) fn canonical(path: &str) -> Option<String> {
     let segment = |segment| {
         let plain: Vec<u8> = percent_decode_str(segment).collect();
         // Some servers decode `%2F` first, take `\` for a slash, or cut a segment at `;`.
@@ -23,7 +23,7 @@ pub(super) fn encode(plain: &[u8]) -> String {
     percent_encode(plain, RESERVED).to_string()
 }
 
-pub(super) fn decode(path: &str) -> String {
+pub(crate) fn decode(path: &str) -> String {
     percent_decode_str(path).decode_utf8_lossy().into_owned()
 }
 

@@ -45,6 +45,12 @@ impl Request {
         })
     }
 
+    /// Returns a GET that the mirror makes for a caller.
+    pub(super) fn own(path: String, credential: &Credential) -> Self {
+        let (query, headers, revalidates, base) = Default::default();
+        Self { method: Method::GET, path, query, headers, credential: credential.clone(), revalidates, base }
+    }
+
     pub(super) fn is_read(&self) -> bool {
         matches!(self.method, Method::GET | Method::HEAD)
     }

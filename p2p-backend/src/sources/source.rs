@@ -21,7 +21,7 @@ use super::failure::Failure;
 use super::lookup::{Flights, Question};
 use super::resume::SentPrefixes;
 use super::{files, hub, index, path};
-use crate::cache::document::Document;
+use crate::cache::document::{Document, LOCATOR};
 use crate::cache::lock;
 use crate::mirror::config::source::{Kind, SourceConfig};
 use crate::mirror::config::{AuthTtl, Timeouts};
@@ -145,7 +145,8 @@ impl Source {
     pub(super) fn about_file(self: &Arc<Self>, locator: &str, credential: &Credential) -> Question {
         let (own, asked, theirs) = (self.clone(), locator.to_owned(), credential.clone());
         Question::new(file_name(locator), credential, move |_| async move {
-            let Resolved { document, url, permanent } = own.resolve(&asked, &theirs).await?;
+            let Resolved { mut document, url, permanent } = own.resolve(&asked, &theirs).await?;
+            document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
             let permanent = permanent.filter(|permanent| *permanent != asked && !document.is_failure());
             let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| object.check() == Check::None);
             let target = document.object().map(|object| Target { object, url, etag: etag(object) });

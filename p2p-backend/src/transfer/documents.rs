@@ -80,9 +80,11 @@ impl Driver {
 
     /// Returns the newest copy that this node or the key's home nodes have of a peer's public document.
     pub(crate) async fn document_of_peers(self: &Arc<Self>, key: Digest) -> Option<Document> {
-        if self.wants_proof() {
-            return None;
-        }
+        if self.wants_proof() { None } else { self.hint_of_peers(key).await }
+    }
+
+    /// The same for a document that the caller checks, or that can do no harm.
+    pub(crate) async fn hint_of_peers(self: &Arc<Self>, key: Digest) -> Option<Document> {
         let (held, homes) = (self.document(copy_key(&key)).await, self.document_homes(key));
         // The later ranks were the first ones before other nodes joined.
         for homes in homes.chunks(COPIES) {
@@ -107,7 +109,13 @@ impl Driver {
         view.homes_among(&Object(key), 0, |peer| *peer != me)
     }
 
-    async fn ask(&self, peer: Peer, request: DocumentRequest, body: Bytes, limit: Duration) -> Option<Bytes> {
+    pub(super) async fn ask(
+        &self,
+        peer: Peer,
+        request: DocumentRequest,
+        body: Bytes,
+        limit: Duration,
+    ) -> Option<Bytes> {
         let node = self.node()?;
         let member = find(&node.table(), &peer)?;
         let answer = tokio::time::timeout(limit, node.ask_about_document(&member, request, body, MAX_DOCUMENT)).await;
@@ -130,6 +138,9 @@ impl Driver {
         request: DocumentRequest,
         body: Bytes,
     ) -> Option<Bytes> {
+        if request == DocumentRequest::Keep {
+            return self.keeper.get()?.upgrade()?.asked(body).await;
+        }
         // An offer begins with its key.
         let key = Digest(*body.first_chunk()?);
         let best = newest([self.document(copy_key(&key)).await, self.document(key).await]);

@@ -92,9 +92,10 @@ impl Driver {
         }
     }
 
-    /// Advertises the most recently read small blobs; the others wake when a peer asks. Blocks.
+    /// Advertises the retained and the most recently read small blobs; the others wake when a peer asks. Blocks.
     pub(super) fn advertise_recent(&self) {
-        for digest in self.store.recent_asleep().iter().take_while(|_| !self.stop.is_cancelled()) {
+        let (retained, recent) = (self.store.retained(), self.store.recent_asleep());
+        for digest in retained.keys().chain(&recent).take_while(|_| !self.stop.is_cancelled()) {
             self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
         }
     }

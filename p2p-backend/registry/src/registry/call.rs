@@ -171,6 +171,12 @@ impl Client {
         unreachable!("the third attempt returns in every branch")
     }
 
+    /// Returns the header with which a request would be sent now; none before a challenge for its repository.
+    #[doc(hidden)]
+    pub async fn authorization(&self, call: &Call<'_>) -> Result<Option<HeaderValue>, RegistryError> {
+        Ok(self.proof(call, false).await?.header().cloned())
+    }
+
     async fn send_once(&self, call: &Call<'_>, proof: Option<&HeaderValue>) -> Result<Response, RegistryError> {
         let mut request = Request::new(call.method.clone(), call.url.clone());
         let headers = request.headers_mut();

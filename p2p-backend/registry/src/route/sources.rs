@@ -14,7 +14,7 @@ use super::source::{Common, Kind, Source};
 use super::{Avoid, RouteOptions, SourceError};
 use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
-use crate::http::{Proxy, Timeouts, Tls};
+use crate::http::{Proxy, Timeouts, Tls, is_loopback};
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, lock};
 
 /// The registry is probed as often as mirrors are by default.
@@ -65,8 +65,12 @@ impl Sources {
             Some(credential) => credential,
             None => configured_credential(config).map_err(|error| wrong("auth", &error))?,
         };
+        // An image that a mirror itself makes has no other source.
+        let is_host = |mirror: &&Mirror| mirror.url().is_ok_and(|url| is_same_host(&url, &config.host));
+        let maker = config.mirrors.iter().find(is_host);
         let scheme = match config.scheme.as_str() {
             "http" => Scheme::Http,
+            _ if maker.is_some_and(|mirror| mirror.url().is_ok_and(|url| url.scheme() == "http")) => Scheme::Http,
             // For compatibility, `skip_verify` also allows a registry without TLS, but never with a credential.
             _ if config.skip_verify => Scheme::Auto,
             _ => Scheme::Https,
@@ -84,7 +88,9 @@ impl Sources {
         let origin = Client::new(&config.host, options.clone()).map_err(|error| wrong("host", &error))?;
         let common = Arc::new(Common { used: Mutex::new(Instant::now()), revived: Notify::new() });
         let mut all = Vec::new();
-        for (index, mirror) in config.mirrors.iter().enumerate() {
+        for (index, mirror) in
+            config.mirrors.iter().enumerate().filter(|(_, mirror)| maker.is_none_or(|maker| maker == *mirror))
+        {
             let key = format!("mirrors[{index}]");
             let options = ClientOptions {
                 timeouts: lowered(route.mirror_limits),
@@ -93,7 +99,7 @@ impl Sources {
                 ..ClientOptions::default()
             };
             let source = open_mirror(mirror, config, &origin, options, &common).map_err(|error| wrong(&key, &error))?;
-            all.push(Arc::new(source));
+            all.push(Arc::new(Source { last: maker.is_some(), ..source }));
         }
         if !config.proxy.url.is_empty() {
             let source = open_proxy(
@@ -105,7 +111,7 @@ impl Sources {
             .map_err(|error| wrong("proxy", &error))?;
             all.push(Arc::new(source));
         }
-        if config.proxy.url.is_empty() || config.proxy.fallback {
+        if maker.is_none() && (config.proxy.url.is_empty() || config.proxy.fallback) {
             all.push(Arc::new(Source {
                 kind: Kind::Origin,
                 name: origin.host().into(),
@@ -220,6 +226,13 @@ impl Sources {
             None => (Duration::ZERO, None),
         }
     }
+}
+
+/// Whether `host[:port]` is that of `url`; all names of the loopback address count as one.
+fn is_same_host(url: &url::Url, host: &str) -> bool {
+    url::Url::parse(&format!("{}://{host}", url.scheme())).is_ok_and(|other| {
+        other.port() == url.port() && (other.host() == url.host() || (is_loopback(&other) && is_loopback(url)))
+    })
 }
 
 fn configured_credential(config: &Registry) -> Result<Credential, crate::credentials::CredentialError> {

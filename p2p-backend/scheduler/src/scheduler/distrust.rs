@@ -6,13 +6,21 @@ use crate::catalog::{BlobSize, Finding};
 use crate::download::{Accepts, Backoff, RETRY, Received};
 use crate::grid::{Check, Object, Pieces};
 use crate::place::Place;
-use crate::port::{Command, Failure, Misbehavior, Order, OutgoingId, Reader};
+use crate::port::{Command, Event, Failure, Misbehavior, Order, OutgoingId, Reader};
 use crate::protocol::{PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
+use crate::time::Time;
 use crate::view::Peer;
 
 impl Scheduler {
+    /// Quarantines a peer that the driver has found to have signed false sums of `object`.
+    pub fn distrust(&mut self, now: Time, peer: Peer, object: Object) -> Vec<Command> {
+        self.advance(now);
+        self.quarantine(peer, Misbehavior::FalseAttestation, object.at(0));
+        self.step(now, Event::Tick)
+    }
+
     /// All bytes of a piece have arrived from a peer.
     pub(super) fn arrived(&mut self, id: OutgoingId, piece: u32, sum: Sum, attestation: Option<PieceAttestation>) {
         let reject = Command::Reject { outgoing: id, piece };

@@ -31,7 +31,7 @@ impl Store {
     pub(crate) fn describe(&self) -> Cache {
         let blobs = self.list().into_iter().map(|(digest, blob, _)| (digest.to_string(), blob)).collect();
         let (path, disk) = (self.data_dir.path.clone(), self.measure().disk);
-        Cache { path, limits: self.limits, disk, used: self.used(), blobs, sources: BTreeMap::new() }
+        Cache { path, limits: self.limits, disk, used: self.used(), blobs, sources: BTreeMap::new(), items: Vec::new() }
     }
 
     /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
@@ -59,8 +59,12 @@ impl Store {
         }
         let left = if self.used() > to { self.list() } else { Vec::new() };
         let kept = left.into_iter().filter(|(digest, ..)| selects(digest));
-        let kept: BTreeMap<_, _> = kept.map(|(digest, ..)| (digest.to_string(), "it is being read".into())).collect();
-        Pruned { freed, kept }
+        let retained = self.retained();
+        let reason = |digest| match retained.contains_key(&digest) {
+            true => "it is pinned or put: see `cache unpin` and `cache rm`",
+            false => "it is being read",
+        };
+        Pruned { freed, kept: kept.map(|(digest, ..)| (digest.to_string(), reason(digest).into())).collect() }
     }
 
     /// Compares the pieces of a blob with their checksums, and drops corrupt ones; none if it has no pieces. Blocks.

@@ -20,7 +20,7 @@ use crate::cache::pieces::{Claim, PieceSource};
 /// A batch is this fraction of the cache, up to this many bytes.
 const BATCH: (u64, u64) = (32, 64 << 20);
 /// The block size of common file systems.
-const BLOCK: u64 = 4096;
+pub(super) const BLOCK: u64 = 4096;
 /// Evictions for one piece that does not fit on the disk.
 const FULL_DISK_TRIES: u32 = 3;
 
@@ -160,7 +160,8 @@ impl Store {
         slack: u64,
         selects: impl Fn(&Digest) -> bool,
     ) -> (u64, bool) {
-        let (mut candidates, mut load) = (Vec::new(), Load { used, oversized: 0 });
+        let (mut candidates, mut load, retained) = (Vec::new(), Load { used, oversized: 0 }, self.retained());
+        let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
         let index = self.index();
         let awake: Vec<_> = index.awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
         for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {

@@ -46,11 +46,12 @@ impl Store {
         self.dir.close_older(idle_since);
         self.dir.recent.drop_older(idle_since);
         buffers::release_all();
-        let removed = self.index().shrink(idle_since);
+        let removed = self.index().shrink(idle_since, &self.retained());
         removed.into_iter().for_each(|digest| self.notify(digest, Vec::new()));
         self.overhead.store(self.data_dir.overhead(), Ordering::Relaxed);
         if self.data_dir.is_locked() {
             self.enforce(0);
+            self.warn_of_retained();
         }
         self.report();
         condition
@@ -60,7 +61,8 @@ impl Store {
     pub(crate) fn follow_daemons(&self) {
         let now = self.dir.now();
         let blobs: Vec<_> = self.index().awake.values().filter(|blob| blob.is_large()).cloned().collect();
-        for blob in blobs.iter().filter(|_| self.is_locked()) {
+        // nydusd may evict its copy.
+        for blob in blobs.iter().filter(|blob| self.is_locked() && !self.retained().contains_key(&blob.digest())) {
             blob.follow_daemon(now, |gone| self.notify(blob.digest(), gone.to_vec()));
         }
         self.metrics.offloaded.set(blobs.iter().map(|blob| blob.offloaded_bytes()).sum::<u64>().cast_signed());

@@ -39,6 +39,9 @@ pub(crate) struct SourceConfig {
     #[serde(default = "a_month", deserialize_with = "duration")]
     pub(crate) offline: Duration,
     pub(crate) lend: Option<Lend>,
+    /// The first of these patterns that matches a weight file of a model selects its weight files.
+    #[serde(default)]
+    pub(crate) weights: Vec<String>,
 }
 
 /// The account for callers without a credential.
@@ -93,6 +96,9 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
             return Err(source.error("name", "it is configured twice; rename one"));
         }
         source.url()?;
+        if !source.weights.is_empty() && source.kind != Kind::HuggingFace {
+            return Err(source.error("weights", "it needs kind = \"huggingface\""));
+        }
         if let Some(Lend { s3_region: Some(_), username, .. }) = &source.lend
             && (username.is_none() || source.kind != Kind::Files)
         {

@@ -18,6 +18,15 @@ pub(crate) struct S3Key {
     region: String,
 }
 
+/// Returns the region in a host such as `bucket.s3.eu-west-1.amazonaws.com`, else the one that most other servers accept.
+pub(crate) fn region_of(url: &Url) -> String {
+    let mut labels = url.host_str().unwrap_or_default().split('.').skip_while(|label| *label != "s3");
+    labels
+        .find(|label| label.contains('-') && label.ends_with(|c: char| c.is_ascii_digit()))
+        .unwrap_or("us-east-1")
+        .into()
+}
+
 impl S3Key {
     pub(crate) fn new(id: &str, secret: &str, region: &str) -> Self {
         Self { id: id.into(), secret: secret.into(), region: region.into() }

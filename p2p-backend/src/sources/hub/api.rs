@@ -23,7 +23,7 @@ const JOINED: (usize, usize) = (10_000, 50);
 /// Entries in one page of the hub.
 const PAGE: usize = 1000;
 /// The query of a whole tree.
-const WHOLE: &str = "recursive=true&expand=false";
+pub(super) const WHOLE: &str = "recursive=true&expand=false";
 const SHALLOW: &str = "recursive=false&expand=false";
 /// The header of a revision whose tree has about one page.
 const SMALL: &str = "small";
@@ -70,12 +70,11 @@ pub(super) async fn refs(source: &Arc<Source>, request: &Request) -> Result<Resp
     Ok(respond(&ask(source, request, question, || async { None }).await?))
 }
 
-pub(super) async fn revision(
+pub(super) async fn revision_of(
     source: &Arc<Source>,
     request: &Request,
     place: Place<'_>,
-    is_named: bool,
-) -> Result<Response, Failure> {
+) -> Result<Document, Failure> {
     let own_name = name(&place.api("revision"), request.query.as_deref());
     let question = |credential: &Credential| {
         about_request(source, request, own_name.clone(), is_commit(place.revision), credential)
@@ -86,7 +85,16 @@ pub(super) async fn revision(
                 .await?;
         (main.header(COMMIT) == Some(place.revision)).then_some(main)
     };
-    let document = ask(source, request, question, of_main).await?;
+    ask(source, request, question, of_main).await
+}
+
+pub(super) async fn revision(
+    source: &Arc<Source>,
+    request: &Request,
+    place: Place<'_>,
+    is_named: bool,
+) -> Result<Response, Failure> {
+    let document = revision_of(source, request, place).await?;
     // A download of all files follows. Not every client asks for the tree, but the next one may during an outage.
     if let (true, Some(commit), Some(_)) = (is_named, document.header(COMMIT), document.header(SMALL)) {
         let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
@@ -109,7 +117,7 @@ fn tree_query(query: Option<&str>) -> &str {
     canonical
 }
 
-fn about_tree(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
+pub(super) fn about_tree(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
     let (own, path, theirs, is_commit) =
         (source.clone(), place.api("tree"), credential.clone(), is_commit(place.revision));
     // Expanded pages are short and slow.

@@ -88,7 +88,7 @@ fn permanent(place: Place<'_>, document: &Document) -> Option<String> {
     document.header(COMMIT).filter(|commit| is_commit(commit)).map(|revision| Place { revision, ..place }.locator())
 }
 
-fn object_of(etag: &str) -> Option<Object> {
+pub(super) fn object_of(etag: &str) -> Option<Object> {
     let hash = hex::decode(etag).ok()?;
     let sha256 =
         hash[..].try_into().map(|hash| Object(Digest(hash))).ok().filter(|object| object.check() == Check::Sha256);

@@ -36,6 +36,11 @@ impl Upstreams {
         Some(&self.registries.get(&Origin::upstream_of(name))?.client)
     }
 
+    /// Returns the client of a configured registry, and whether it has a lent account.
+    pub(crate) fn registry_client(&self, name: &str) -> Option<(&Client, bool)> {
+        self.registries.get(name).map(|link| (&link.client, link.lends))
+    }
+
     /// Logs the failure of a source, unless that was just done.
     pub(crate) fn note_source_failure(&self, name: &str, what: &str, error: &UpstreamError) {
         self.registries.get(&Origin::upstream_of(name)).inspect(|link| link.note(error, what));

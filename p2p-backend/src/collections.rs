@@ -1,0 +1,147 @@
+//! Collections: the files at a URL, such as a model, an OCI artifact, a folder of a bucket, or what a caller has put.
+//!
+//! A [`Listing`] names each file's object and origin, so the ordinary download path reads it. On that rest images (`image`, `sums`,
+//! `registry`), uploads (`put`, `replicas`) and the life cycle (`ledger`, `upkeep`). A listing grants nothing: each file is admitted.
+
+mod address;
+mod artifact;
+mod error;
+mod image;
+mod ledger;
+mod listing;
+mod put;
+mod reading;
+mod registry;
+mod replicas;
+mod revisions;
+mod spelling;
+mod sums;
+mod upkeep;
+mod weights;
+
+use std::collections::{HashMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nydus_scheduler::AuthKeys;
+
+use crate::mirror::{Config, ExtraConfig};
+use crate::origin::Credential;
+use crate::proxy::Proxy;
+use crate::sources::{Listener, Sources};
+use crate::transfer::Driver;
+pub(crate) use error::Error;
+pub(crate) use listing::Listing;
+
+/// Stands for the source of what was put, and is no valid name of one. Nothing can be read from it.
+pub(crate) const PUT_SOURCE: &str = "+put";
+
+#[derive(Debug)]
+pub(crate) struct Collections {
+    driver: Arc<Driver>,
+    proxy: Arc<Proxy>,
+    sources: Arc<Sources>,
+    keys: AuthKeys,
+    /// The address by which images are named.
+    listen: SocketAddr,
+    stall: Duration,
+    trusts_sums: bool,
+    /// The `weights` of each hub.
+    weights: HashMap<String, Vec<String>>,
+    ledger: Arc<ledger::Ledger>,
+    /// The most recently used first.
+    listings: Mutex<VecDeque<Arc<Listing>>>,
+    logins: artifact::Logins,
+    revisions: revisions::Revisions,
+    proofs: sums::Proofs,
+    uploads: put::Uploads,
+    replicas: replicas::Replicas,
+}
+
+/// Who asks. It stays in memory.
+#[derive(Debug, Clone)]
+pub(crate) struct Caller {
+    credential: Credential,
+    /// Decides which accounts are lent.
+    listener: Listener,
+}
+
+impl Caller {
+    /// Images are for pods, so their callers count as [`Listener::Pods`].
+    pub(crate) fn new(headers: &http::HeaderMap, listener: Listener) -> Self {
+        let mut authorization = headers.get(http::header::AUTHORIZATION).cloned();
+        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
+        Self { credential: Credential { authorization, ..Credential::default() }, listener }
+    }
+
+    /// The mirror itself.
+    fn node() -> Self {
+        Self { credential: Credential::default(), listener: Listener::Node }
+    }
+}
+
+/// Bytes of a long task.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    done: AtomicU64,
+    total: AtomicU64,
+}
+
+impl Progress {
+    /// Returns the bytes that are done, and all.
+    pub(crate) fn get(&self) -> (u64, u64) {
+        (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
+    }
+
+    fn set(&self, (done, total): (u64, u64)) {
+        self.done.store(done, Ordering::Relaxed);
+        self.total.store(total, Ordering::Relaxed);
+    }
+}
+
+impl Collections {
+    /// Call it before the driver starts, which would evict what the ledger retains.
+    pub(crate) async fn new(
+        config: &Config,
+        extra: &ExtraConfig,
+        mut listen: SocketAddr,
+        keys: AuthKeys,
+        proxy: &Arc<Proxy>,
+        sources: &Arc<Sources>,
+    ) -> Arc<Self> {
+        let (driver, store) = (proxy.driver.clone(), proxy.driver.store.clone());
+        if listen.ip().is_unspecified() {
+            listen.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
+        let own = Arc::new(Self {
+            ledger: driver.blocking(move || ledger::Ledger::load(store)).await,
+            driver,
+            proxy: proxy.clone(),
+            sources: sources.clone(),
+            keys,
+            listen,
+            stall: config.timeouts.stall,
+            trusts_sums: extra.trust_peer_sums,
+            weights: extra.sources.iter().map(|source| (source.name.clone(), source.weights.clone())).collect(),
+            listings: Mutex::default(),
+            logins: Default::default(),
+            revisions: Default::default(),
+            proofs: Default::default(),
+            uploads: Default::default(),
+            replicas: Default::default(),
+        });
+        own.driver.keeper.get_or_init(|| Arc::<Self>::downgrade(&own));
+        own
+    }
+}
+
+/// Parses arbitrary bytes as each thing that callers, registries and peers send about collections. For fuzzing only.
+pub(crate) fn read_names(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Some(name) = spelling::plain(&text) {
+        assert_eq!(spelling::plain(&spelling::spelled(&name)), Some(name), "the spelling names another repository");
+    }
+    drop((text.parse::<put::PutId>(), artifact::read_manifest(bytes), put::read_index(bytes)));
+}

@@ -1,0 +1,235 @@
+//! Lists an artifact or an image of a registry.
+//!
+//! Its caller has a password and knows the repository by another name, so the mirror gets the registry's token for it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+
+use axum::body::{Body, to_bytes};
+use bytes::Bytes;
+use http::header::{ACCEPT, AUTHORIZATION};
+use http::{HeaderValue, Method, StatusCode};
+use nydus_rafs::Algorithm;
+use nydus_registry::registry::{Access, Call, Client, MAX_MANIFEST};
+use nydus_registry::text;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+use serde::Deserialize;
+
+use super::address::Address;
+use super::image::BOOTSTRAP;
+use super::listing::{File, Listing, Shape};
+use super::{Caller, Collections, Error};
+use crate::cache::lock;
+use crate::origin::Origin;
+use crate::proxy::ANY_MANIFEST;
+use crate::transfer::upstream::REGISTRY;
+
+/// Beyond this many logins all are dropped, which costs a token each.
+const MAX_LOGINS: usize = 1024;
+const IMAGE_CONFIGS: [&str; 3] = [
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+    "application/vnd.nydus.image.config.v1+json",
+];
+
+/// By registry, repository and caller.
+pub(super) type Logins = Mutex<HashMap<(String, String, Option<[u8; 32]>), Login>>;
+
+#[derive(Debug, Clone)]
+pub(super) struct Login {
+    /// It has met the registry's challenge.
+    client: Client,
+    /// During an outage the caller's grants are found by it.
+    last: Option<HeaderValue>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Manifest {
+    manifests: Vec<Descriptor>,
+    config: Option<Descriptor>,
+    layers: Vec<Descriptor>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Descriptor {
+    media_type: String,
+    artifact_type: String,
+    digest: String,
+    size: u64,
+    annotations: Option<BTreeMap<String, String>>,
+    platform: Option<serde_json::Value>,
+}
+
+impl Descriptor {
+    fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn object(&self) -> Result<Object, Error> {
+        let object = self.digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok()).map(Object);
+        let object = object.filter(|object| object.check() == Check::Sha256);
+        object.ok_or_else(|| {
+            Error::Invalid(format!("its manifest has the digest {:?}; only sha256 is supported", self.digest))
+        })
+    }
+
+    /// Returns the path of a layer that is a file as it is: a ModelPack's raw one, or one that ORAS does not unpack.
+    fn file(&self) -> Option<&str> {
+        let is_model =
+            ["cncf", "cnai"].iter().any(|body| self.media_type.starts_with(&format!("application/vnd.{body}.model.")));
+        let is_raw = if is_model {
+            self.media_type.ends_with(".raw")
+        } else {
+            self.annotation("io.deis.oras.content.unpack") != Some("true")
+        };
+        let names = ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
+        names.iter().find_map(|name| self.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
+    }
+
+    /// Ranks an entry of an index; none if it is for another platform.
+    fn rank(&self) -> Option<bool> {
+        let own = match std::env::consts::ARCH {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
+        };
+        let platform = self
+            .platform
+            .as_ref()
+            .filter(|platform| platform["architecture"].as_str().is_some_and(|it| !it.is_empty()));
+        let is_nydus = self.artifact_type.contains("nydus")
+            || platform.is_some_and(|it| it["os.features"].to_string().contains("nydus"));
+        platform.is_none_or(|platform| platform["architecture"] == own && platform["os"] == "linux").then_some(is_nydus)
+    }
+}
+
+pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
+    text::from_json(bytes).map_err(|error| Error::Invalid(format!("its manifest is malformed: {error}")))
+}
+
+impl Collections {
+    /// Returns the header with which `caller` reads a repository. `path` is something that it is about to read there.
+    pub(super) async fn log_in(
+        &self,
+        registry: &str,
+        repository: &str,
+        path: &str,
+        caller: &Caller,
+    ) -> Result<Option<HeaderValue>, Error> {
+        let (own, lends) = self
+            .driver
+            .upstreams
+            .registry_client(registry)
+            .ok_or_else(|| Error::Invalid(format!("{registry} is not configured")))?;
+        let theirs = caller.credential.authorization.as_ref();
+        let account = match theirs.map(|value| value.to_str().unwrap_or_default().strip_prefix("Basic ")) {
+            None if !lends => "",
+            Some(Some(account)) => account,
+            // A token, or the lent account.
+            _ => return Ok(theirs.cloned()),
+        };
+        let key = (registry.to_owned(), repository.to_owned(), theirs.map(|value| self.keys.caller(value.as_bytes())));
+        let known = lock(&self.logins).get(&key).cloned();
+        let credential =
+            nydus_registry::Credential::from_auth(account).map_err(|error| Error::Invalid(error.to_string()))?;
+        let attempt = async {
+            let client = known.as_ref().map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
+            let mut call =
+                Call::new(Method::HEAD, client.url(path.trim_start_matches('/')).await?, repository, Access::Pull);
+            call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
+            if known.is_none() {
+                client.call(&call).await?;
+            }
+            Ok::<_, nydus_registry::registry::RegistryError>(Login { last: client.authorization(&call).await?, client })
+        };
+        match Box::pin(attempt).await {
+            Ok(login) => {
+                let mut logins = lock(&self.logins);
+                if logins.len() >= MAX_LOGINS {
+                    logins.clear();
+                }
+                Ok(logins.entry(key).insert_entry(login).get().last.clone())
+            }
+            Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
+            Err(error) => {
+                Err(Error::of_status(error.status().unwrap_or(StatusCode::BAD_GATEWAY), text::report(&error)))
+            }
+        }
+    }
+
+    /// The registry may have begun to ask for a token.
+    pub(super) fn log_out(&self, registry: &str, repository: &str, error: &Error) {
+        if let Error::Unauthorized(_) = error {
+            lock(&self.logins).retain(|key, _| (&*key.0, &*key.1) != (registry, repository));
+        }
+    }
+
+    async fn manifest(
+        &self,
+        registry: &str,
+        repository: &str,
+        revision: &str,
+        caller: &Caller,
+    ) -> Result<Bytes, Error> {
+        let path = format!("/v2/{repository}/manifests/{revision}");
+        let mut request = http::Request::get(&path).header(REGISTRY, registry).header(ACCEPT, &ANY_MANIFEST);
+        if let Some(authorization) = self.log_in(registry, repository, &path, caller).await? {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.body(Body::empty()).map_err(|error| Error::Invalid(error.to_string()))?;
+        let (head, body) = Box::pin(self.proxy.clone().answer(request)).await.into_parts();
+        let body = to_bytes(body, MAX_MANIFEST).await.map_err(|error| Error::Unavailable(error.to_string()))?;
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let said = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+        let said = said["errors"][0]["message"].as_str().unwrap_or_default();
+        let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
+        self.log_out(registry, repository, &error);
+        Err(error)
+    }
+
+    pub(super) async fn list_artifact(
+        &self,
+        registry: &str,
+        repo: &str,
+        revision: &str,
+        caller: &Caller,
+    ) -> Result<Listing, Error> {
+        let mut bytes = self.manifest(registry, repo, revision, caller).await?;
+        let mut manifest = read_manifest(&bytes)?;
+        if !manifest.manifests.is_empty() {
+            let best =
+                manifest.manifests.iter().rev().filter(|entry| entry.rank().is_some()).max_by_key(|entry| entry.rank());
+            let best =
+                best.ok_or_else(|| Error::Missing("its index has nothing for this machine's platform".into()))?;
+            bytes = self.manifest(registry, repo, &format!("sha256:{}", best.object()?.0), caller).await?;
+            manifest = read_manifest(&bytes)?;
+        }
+        let (origin, Manifest { config, layers, .. }) = (Origin::Registry { registry, repo }, manifest);
+        let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
+        let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
+        let file = |path: &str, layer: &Descriptor| Ok(File::new(path.to_owned(), layer.size, layer.object()?, origin));
+        let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
+        if let Some(files) = layers
+            .iter()
+            .map(|layer| Some(file(layer.file()?, layer)))
+            .collect::<Option<Result<_, Error>>>()
+            .filter(|_| !is_image)
+        {
+            return Listing::new(address, repo, Shape::Directory, files?);
+        }
+        let bootstrap = layers
+            .iter()
+            .rfind(|layer| layer.annotation(BOOTSTRAP) == Some("true"))
+            .map(Descriptor::object)
+            .transpose()?;
+        let blobs: BTreeMap<&str, &Descriptor> =
+            layers.iter().chain(&config).map(|blob| (&*blob.digest, blob)).collect();
+        let files = blobs.into_iter().map(|(digest, blob)| file(digest, blob)).collect::<Result<_, Error>>()?;
+        Listing::new(address, repo, Shape::Layers { bootstrap }, files)
+    }
+}

@@ -1,0 +1,233 @@
+//! Reads the files of a collection, through the download path of all blobs.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::response::Response;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::request::Parts;
+use nydus_registry::control::collections::Status;
+use nydus_scheduler::grid::{Check, PIECE};
+use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::{Access, Object};
+
+use super::listing::{File, Listing};
+use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use crate::cache::pieces::PieceSource;
+use crate::cache::store::Pin;
+use crate::origin::{Credential, Origin};
+use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::context::FetchContext;
+use crate::transfer::readers::Held;
+use crate::transfer::verification::Verification;
+
+/// Files that are read at once.
+const CONCURRENCY: usize = 8;
+/// Reads of a file. After wrong bytes from a peer the next one takes the origin's.
+const TRIES: u32 = 3;
+
+impl Collections {
+    /// Returns the context with which the caller may read a file.
+    pub(super) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
+        let access = |caller| Access { caller, object: file.object, origin: file.origin.as_str().into() };
+        let context = |access: Access| {
+            let key = self.keys.key(&access);
+            FetchContext::new(access)
+                .map(|context| FetchContext { key, ..context })
+                .ok_or_else(|| Error::Invalid("not a repository".into()))
+        };
+        let (context, size) = match Origin::parse(&file.origin) {
+            Origin::Source { name: PUT_SOURCE, .. } => {
+                // As a private blob it is never read speculatively from its origin, which does not exist.
+                let context = context(access(Some([0; 32])))?;
+                self.driver.wake(file.object.0).await;
+                self.driver.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
+                // The size of an index is a caller's claim.
+                if self.driver.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size)
+                {
+                    return Err(Error::Missing("its size is not that of the cached file".into()));
+                }
+                self.driver.admit(&context.access, file.size);
+                (context, file.size)
+            }
+            Origin::Source { name, locator } => {
+                let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
+                self.sources.admit(name, locator, &credential).await?
+            }
+            Origin::Registry { registry, repo } => {
+                let authorization = self.log_in(registry, repo, &context(access(None))?.path, caller).await?;
+                let context = context(access(authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()))))?;
+                let context =
+                    FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
+                let size = self.proxy.admit_blob(&context).await.map_err(Error::from);
+                (context, size.inspect_err(|error| self.log_out(registry, repo, error))?)
+            }
+        };
+        if (context.access.object, size) == (file.object, file.size) {
+            Ok(context)
+        } else {
+            Err(Error::Changed(format!("{:?}", file.path)))
+        }
+    }
+
+    /// Answers a request for the bytes of a file. All of them are compared with its hash, and a range rests on attestations.
+    pub(crate) async fn content(
+        &self,
+        listing: &Listing,
+        object: &str,
+        caller: &Caller,
+        request: &Parts,
+    ) -> Result<Response, Error> {
+        let file = object
+            .parse()
+            .ok()
+            .and_then(|digest| listing.find(Object(digest)))
+            .ok_or_else(|| Error::Changed(listing.url()))?;
+        let context = self.admit(file, caller).await?;
+        // Nothing but its hash can prove a part of what was put.
+        let verifies = file.object.check() == Check::Put && request.headers.contains_key(http::header::RANGE);
+        let context = FetchContext { whole: true, verifies, ..context };
+        self.proxy.admitted_blob(context, file.size, request).await.map_err(|failure| explain(file, failure.into()))
+    }
+
+    pub(crate) fn status(&self, listing: &Listing) -> Status {
+        let mut status = Status::default();
+        for file in listing.distinct() {
+            let asleep =
+                || self.driver.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
+            for (source, bytes) in
+                self.driver.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
+            {
+                status.cached += bytes;
+                match source {
+                    PieceSource::Peer(_) => status.from_peers += bytes,
+                    PieceSource::Registry | PieceSource::Mirror(_) => status.from_origin += bytes,
+                    PieceSource::Earlier => {}
+                }
+            }
+        }
+        status
+    }
+
+    async fn open(&self, file: &File, caller: &Caller, urgency: Urgency) -> Result<(Pin, Arc<FetchContext>), Error> {
+        let context = FetchContext { whole: true, urgency, ..self.admit(file, caller).await? };
+        let pin = self.driver.store.pin(file.object.0, file.size);
+        Ok((
+            pin.ok_or_else(|| Error::Unavailable("it is being read with another size; try again".into()))?,
+            context.into(),
+        ))
+    }
+
+    /// Passes all bytes of a file to `take`, none of them twice. It fails unless they match the file's hash.
+    async fn read(&self, pin: &Pin, context: &Arc<FetchContext>, mut take: impl FnMut(Bytes)) -> Result<(), Error> {
+        let reader = BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), 0..pin.size(), Held::new());
+        let mut reader = reader.with(Verification::of_whole(pin));
+        let limit = self.stall.max(self.driver.upstreams.whole_blob());
+        let silent = |_| Error::Unavailable(format!("no source has sent a byte for {limit:?}"));
+        while let Some(bytes) = tokio::time::timeout(limit, reader.next()).await.map_err(silent)?? {
+            take(bytes);
+            // Cached bytes are ready at once.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Reads a small file.
+    pub(super) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
+        let ((pin, context), mut all) = (self.open(file, caller, Urgency::Demand).await?, Vec::new());
+        self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes)).await.map_err(|error| explain(file, error))?;
+        Ok(all)
+    }
+
+    /// Returns the sums of a file's pieces, after its bytes have matched its hash on this node.
+    async fn prove_file(
+        &self,
+        file: &File,
+        caller: &Caller,
+        urgency: Urgency,
+        progress: &Progress,
+    ) -> Result<Vec<u8>, Error> {
+        let mut tries = 1..TRIES;
+        loop {
+            let (pin, context) = self.open(file, caller, urgency).await?;
+            if let Verification::Sums(sums) = Verification::of_proved(&pin).unwrap_or(Verification::None) {
+                progress.done.fetch_add(file.size, Ordering::Relaxed);
+                return Ok(sums.concat());
+            }
+            let (mut sums, mut hash, mut read) = (Vec::new(), blake3::Hasher::new(), 0);
+            // A reader's bytes never span two pieces.
+            let take = |bytes: Bytes| {
+                progress.done.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                read += bytes.len() as u64;
+                if hash.update(&bytes).count() == PIECE || read == file.size {
+                    sums.extend(std::mem::take(&mut hash).finalize().as_bytes());
+                }
+            };
+            match self.read(&pin, &context, take).await {
+                Ok(()) => return Ok(sums),
+                Err(Error::Unavailable(error))
+                    if read + PIECE >= file.size.min(2 * PIECE) && tries.next().is_some() =>
+                {
+                    tracing::debug!(path = file.path, error, "reading a file of a collection again");
+                    progress.done.fetch_sub(read, Ordering::Relaxed);
+                }
+                Err(error) => return Err(explain(file, error)),
+            }
+        }
+    }
+
+    /// Returns the sums of all files, in the order of [`Listing::distinct`].
+    pub(super) async fn prove(
+        &self,
+        listing: &Listing,
+        caller: &Caller,
+        urgency: Urgency,
+        progress: &Progress,
+    ) -> Result<Bytes, Error> {
+        progress.set((0, listing.size()));
+        let prove = |file: File| async move {
+            let sums = self.prove_file(&file, caller, urgency, progress).await;
+            sums.map(|sums| (file.object, sums)).map_err(|error| error.about(format_args!("{:?}", file.path)))
+        };
+        let files: Vec<File> = listing.distinct().cloned().collect();
+        let sums: HashMap<Object, Vec<u8>> =
+            futures::stream::iter(files).map(prove).buffer_unordered(CONCURRENCY).try_collect().await?;
+        Ok(listing.distinct().flat_map(|file| &sums[&file.object]).copied().collect())
+    }
+
+    /// Brings all files of a listing, which are retained, onto this node's disk.
+    pub(super) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
+        let (store, blobs) = (self.driver.store.clone(), listing.blobs());
+        self.driver
+            .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))
+            .await;
+        self.prove(listing, caller, Urgency::Demand, progress).await?;
+        for file in listing.distinct() {
+            let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
+            self.driver.fill(&pin, &context, || true).await;
+            if !self.driver.is_whole(&pin).await {
+                return Err(Error::NoRoom(format!(
+                    "{:?} could not be cached; check the free space of the mirror's data_dir",
+                    file.path
+                )));
+            }
+        }
+        let dir = self.driver.store.dir().to_owned();
+        Ok(self
+            .driver
+            .blocking(move || Ok::<_, std::io::Error>(nix::unistd::syncfs(std::fs::File::open(dir)?)?))
+            .await?)
+    }
+}
+
+/// What was put has no origin to speak of.
+fn explain(file: &File, error: Error) -> Error {
+    match error {
+        Error::Unavailable(why) if file.object.check() == Check::Put && !why.contains("digest mismatch") => {
+            Error::Unavailable("no node that holds it answers: it was removed, or its replicas are down".into())
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,233 @@
+//! Serves collections as images by the registry protocol, under this mirror's own address.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode};
+use nydus_rafs::Digest;
+use nydus_registry::registry::head::CONFIRM;
+use nydus_registry::space::Size;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+use serde_json::json;
+
+use super::address::Address;
+use super::image::Part;
+use super::listing::Listing;
+use super::revisions::revision_of;
+use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use crate::mirror::metrics::ResponseLabels;
+use crate::origin::{Origin, is_repo};
+use crate::proxy::request::{NO_PEER, Refused, VERIFIES, is_tag, urgency};
+use crate::proxy::{CONTENT_DIGEST, ping};
+use crate::serve::range::{self, Wanted};
+use crate::sources::Listener;
+use crate::transfer::context::FetchContext;
+use crate::transfer::upstream::REGISTRY;
+
+pub(super) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
+/// How long a pull waits for a proof. containerd gives up on headers after 30 s, and asks again after 429.
+const PATIENCE: Duration = Duration::from_secs(25);
+/// Lists the layers of images that were made from false sums, for the snapshotter.
+const REFUTED: &str = "/v2/_refuted";
+
+/// Splits a path into repository, verb and reference.
+fn split(path: &str) -> Option<[&str; 3]> {
+    let (rest, reference) = path.strip_prefix("/v2/")?.rsplit_once('/')?;
+    let (repository, verb) = rest.rsplit_once('/')?;
+    is_repo(repository).then_some([repository, verb, reference])
+}
+
+impl Collections {
+    /// Whether a request names this mirror as its registry, or names none and a collection.
+    pub(crate) fn serves(&self, request: &Request) -> bool {
+        let (uri, headers) = (request.uri(), request.headers());
+        let names_one = headers.contains_key(REGISTRY)
+            || uri.query().is_some_and(|query| query.contains("ns="))
+            || uri.host().is_some();
+        match self.proxy.parser.registry(uri, headers) {
+            Err(Refused::Registry(named)) => request.method() != Method::CONNECT && self.is_own(&named),
+            _ if names_one => false,
+            _ => {
+                uri.path() == REFUTED
+                    || split(uri.path()).is_some_and(|[repository, ..]| self.of_image(repository).is_some())
+            }
+        }
+    }
+
+    pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
+        let (request, _) = request.into_parts();
+        let answer = self.respond(&request).await.unwrap_or_else(|error| {
+            // A client shows no body of an answer to HEAD.
+            if request.uri.path().contains("/manifests/") && !matches!(error, Error::Unauthorized(_) | Error::Busy(_)) {
+                tracing::warn!(path = request.uri.path(), %error, "could not make an image");
+            }
+            tracing::debug!(path = request.uri.path(), %error, "refused");
+            let (code, header) = match error {
+                Error::Unauthorized(_) => ("UNAUTHORIZED", Some((WWW_AUTHENTICATE, "Basic realm=\"nydus-p2p\""))),
+                Error::Forbidden(_) => ("DENIED", None),
+                Error::Missing(_) => ("NAME_UNKNOWN", None),
+                Error::Invalid(_) => ("NAME_INVALID", None),
+                Error::Busy(_) => ("TOOMANYREQUESTS", Some((RETRY_AFTER, "1"))),
+                _ => ("UNAVAILABLE", None),
+            };
+            let body = Json(json!({"errors": [{"code": code, "message": format!("nydus-p2p: {error}")}]}));
+            (error.status(), header.map(|header| [header]), body).into_response()
+        });
+        self.driver
+            .metrics
+            .requests
+            .get_or_create(&ResponseLabels { kind: "image", code: answer.status().as_u16() })
+            .inc();
+        answer
+    }
+
+    async fn respond(self: &Arc<Self>, request: &Parts) -> Result<Response, Error> {
+        if !matches!(request.method, Method::GET | Method::HEAD) {
+            return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
+        }
+        let missing = || Error::Missing(format!("{} is not served; {NAMES}", request.uri.path()));
+        let [repository, verb, reference] = match request.uri.path() {
+            "/v2" | "/v2/" => return Ok(ping()),
+            REFUTED => {
+                return Ok(Json(self.ledger.records().iter().flat_map(|record| record.refuted()).collect::<Vec<_>>())
+                    .into_response());
+            }
+            path => split(path).ok_or_else(missing)?,
+        };
+        let (address, caller) =
+            (self.of_image(repository).ok_or_else(missing)??, Caller::new(&request.headers, Listener::Pods));
+        match (verb, reference.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok())) {
+            ("manifests", None) if is_tag(reference) => {
+                self.part(&address.tagged(reference), None, &caller, request).await
+            }
+            ("manifests", Some(digest)) => {
+                self.part(&self.with_digest(address, &digest).await, Some(&digest), &caller, request).await
+            }
+            ("blobs", Some(digest)) => self.blob(&address, Object(digest), &caller, request).await,
+            _ => Err(missing()),
+        }
+    }
+
+    /// Answers with the part `wanted` of an image, or else with its index.
+    async fn part(
+        self: &Arc<Self>,
+        address: &Address,
+        wanted: Option<&Digest>,
+        caller: &Caller,
+        request: &Parts,
+    ) -> Result<Response, Error> {
+        let progress = Progress::default();
+        let image = async { self.image(&self.list(address, caller).await?, caller, wanted, &progress).await };
+        let image = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
+            let (done, total) = progress.get();
+            Error::Busy(format!(
+                "{address}: this node is still reading its files, {} of {}; pull again",
+                Size(done),
+                Size(total)
+            ))
+        })??;
+        let Part { media_type, digest, bytes } =
+            wanted.and_then(|wanted| image.part(wanted)).unwrap_or(&image.index).clone();
+        let (size, mut answer) = (bytes.len() as u64, Response::new(Body::empty()));
+        let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
+            Wanted::Part(range) if request.method == Method::GET => {
+                *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+                answer.headers_mut().extend(
+                    format!("bytes {}-{}/{size}", range.start, range.end - 1)
+                        .parse()
+                        .ok()
+                        .map(|it| (CONTENT_RANGE, it)),
+                );
+                range
+            }
+            _ => 0..size,
+        };
+        answer.headers_mut().extend([
+            (CONTENT_TYPE, HeaderValue::from_static(media_type)),
+            (CONTENT_LENGTH, (range.end - range.start).into()),
+        ]);
+        answer.headers_mut().extend(format!("sha256:{digest}").parse().ok().map(|digest| (CONTENT_DIGEST, digest)));
+        *answer.body_mut() = bytes.slice(range.start as usize..range.end as usize).into();
+        Ok(answer)
+    }
+
+    async fn blob(
+        self: &Arc<Self>,
+        address: &Address,
+        object: Object,
+        caller: &Caller,
+        request: &Parts,
+    ) -> Result<Response, Error> {
+        let repository = address.image_repository();
+        if let Some(listing) =
+            self.listed(|listing| listing.find(object).is_some() && listing.address.image_repository() == repository)
+        {
+            return self.file(&listing, object, caller, request).await;
+        }
+        let lines = self.lines(address, Some(&object.0)).await;
+        if let Some(revision) = revision_of(&lines, &object.0) {
+            return self.part(&address.at(revision), Some(&object.0), caller, request).await;
+        }
+        // The mirror has restarted under a mount, whose branch may have moved since.
+        let mut revisions: Vec<&str> = lines.iter().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
+        revisions.insert(if address.is_default() { revisions.len() } else { 0 }, address.revision());
+        revisions.dedup();
+        let mut failure = Error::Missing(format!(
+            "no known revision of {address} has the blob sha256:{}; pull the image again",
+            object.0
+        ));
+        for revision in revisions {
+            match self.list(&address.at(revision), caller).await {
+                Ok(listing) if listing.find(object).is_some() => {
+                    return self.file(&listing, object, caller, request).await;
+                }
+                Err(error @ Error::Unauthorized(_)) => return Err(error),
+                Err(Error::Missing(_) | Error::Invalid(_)) if !matches!(address, Address::Put { .. }) => {}
+                Err(error) => failure = error,
+                Ok(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    async fn file(
+        self: &Arc<Self>,
+        listing: &Listing,
+        object: Object,
+        caller: &Caller,
+        request: &Parts,
+    ) -> Result<Response, Error> {
+        let (file, headers) = (listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?, &request.headers);
+        if let Address::Put { id, .. } = &listing.address {
+            self.require_unexpired(id).map_err(|error| error.about(&listing.address))?;
+        }
+        let context = self.admit(file, caller).await?;
+        self.note_reader(listing, caller);
+        if let (Origin::Source { name, locator }, true) =
+            (Origin::parse(&file.origin), request.method == Method::HEAD && headers.contains_key(CONFIRM))
+        {
+            // The replicas of a put never evict it.
+            if name != PUT_SOURCE {
+                self.sources.confirm(name, locator, &context.credential).await?;
+            }
+            return Ok([(CONFIRM, "1".to_owned()), (CONTENT_LENGTH.as_str(), file.size.to_string())].into_response());
+        }
+        let context = FetchContext {
+            // A replica would drop its piece, and has no origin to read it from.
+            no_peer: headers.contains_key(NO_PEER) && object.check() != Check::Put,
+            verifies: headers.contains_key(VERIFIES),
+            whole: request.method == Method::GET
+                && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+            urgency: urgency(headers),
+            ..context
+        };
+        Ok(self.proxy.admitted_blob(context, file.size, request).await?)
+    }
+}

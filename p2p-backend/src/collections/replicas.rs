@@ -1,0 +1,216 @@
+//! Has other nodes hold a put. They fetch it as any reader does; the node that asks polls them, and so keeps no state that a kill could lose.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use futures::{FutureExt as _, StreamExt as _};
+use nydus_scheduler::Peer;
+use serde::{Deserialize, Serialize};
+use tokio::task::AbortHandle;
+
+use super::ledger::{Record, Replica};
+use super::listing::Listing;
+use super::put::PutId;
+use super::{Caller, Collections, Error, Progress};
+use crate::cache::lock;
+use crate::transfer::local::Keeper;
+
+const POLL: Duration = Duration::from_millis(100);
+/// Unanswered requests in a row after which another node is asked.
+const MAX_SILENCES: u32 = 3;
+/// A holder is replaced when it has been no member for this long: longer than a restart takes.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+/// Nodes that are told of a removal at once.
+const CONCURRENCY: usize = 32;
+
+#[derive(Debug, Default)]
+pub(super) struct Replicas {
+    fetching: Mutex<HashMap<PutId, (Arc<Fetch>, AbortHandle)>>,
+    /// Since when holders have been missed.
+    absent: Mutex<HashMap<[u8; 32], Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct Fetch {
+    progress: Progress,
+    failure: OnceLock<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Request {
+    id: String,
+    /// None: drop it.
+    replica: Option<Replica>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Answer {
+    Done,
+    Fetching(u64),
+    Failed(String),
+}
+
+impl Keeper for Collections {
+    fn asked(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {
+        async move {
+            let Request { id, replica } = serde_json::from_slice(&request).ok()?;
+            let id: PutId = id.parse().ok()?;
+            let answer = match replica {
+                Some(replica) => self.hold(id, replica).await,
+                None => self.drop_put(id).await.map(|_| Answer::Done),
+            };
+            serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string()))).ok().map(Bytes::from)
+        }
+        .boxed()
+    }
+}
+
+impl Collections {
+    async fn hold(self: &Arc<Self>, id: PutId, replica: Replica) -> Result<Answer, Error> {
+        let url = id.address().to_string();
+        if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
+            self.change(url, |record| record.iter_mut().for_each(move |record| record.replica = Some(replica.clone())))
+                .await?;
+            return Ok(Answer::Done);
+        }
+        let mut fetching = lock(&self.replicas.fetching);
+        let (fetch, _) = fetching.entry(id).or_insert_with(|| {
+            let (own, fetch) = (self.clone(), Arc::new(Fetch::default()));
+            (
+                fetch.clone(),
+                self.driver.spawn(async move {
+                    let held = async {
+                        let listing = own.list(&id.address(), &Caller::node()).await?;
+                        let _reservation = own.reserve(&listing).await?;
+                        own.fetch(&listing, &Caller::node(), &fetch.progress).await?;
+                        own.update(&listing, |record| record.replica = Some(replica)).await
+                    };
+                    match held.await {
+                        Ok(()) => drop(lock(&own.replicas.fetching).remove(&id)),
+                        Err(error) => drop(fetch.failure.get_or_init(|| error.to_string())),
+                    }
+                }),
+            )
+        });
+        let (done, failure) = (fetch.progress.get().0, fetch.failure.get().cloned());
+        failure
+            .inspect(|_| drop(fetching.remove(&id)))
+            .map_or(Ok(Answer::Fetching(done)), |failure| Ok(Answer::Failed(failure)))
+    }
+
+    /// Removes a put from this node, pinned or not. Returns the freed bytes.
+    async fn drop_put(&self, id: PutId) -> Result<u64, Error> {
+        lock(&self.replicas.fetching).remove(&id).inspect(|(_, task)| task.abort());
+        let (url, mut blobs) = (id.address().to_string(), Vec::new());
+        lock(&self.listings).retain(|listing| !listing.url().starts_with(&url));
+        for record in self.ledger.records().iter().filter(|record| record.url.starts_with(&url)) {
+            self.change(record.url.clone(), |record| *record = None).await?;
+            blobs.extend(record.digests().map(|(digest, _)| digest));
+        }
+        Ok(self.delete(blobs).await)
+    }
+
+    /// Removes a put from all members that answer.
+    pub(super) async fn drop_everywhere(&self, id: PutId) -> Result<u64, Error> {
+        let peers: Vec<Peer> = self.driver.other_members().into_iter().map(|(peer, _)| peer).collect();
+        futures::stream::iter(peers).for_each_concurrent(CONCURRENCY, |peer| self.ask(peer, id, None).map(drop)).await;
+        self.drop_put(id).await
+    }
+
+    async fn ask(&self, peer: Peer, id: PutId, replica: Option<Replica>) -> Option<Answer> {
+        let request = serde_json::to_vec(&Request { id: id.to_string(), replica }).ok()?;
+        serde_json::from_slice(&self.driver.ask_keeper(peer, request.into()).await?).ok()
+    }
+
+    /// Returns when `wanted` nodes hold a put that this one has. If too few can, a new put is withdrawn.
+    pub(super) async fn replicate(
+        &self,
+        listing: &Listing,
+        id: PutId,
+        wanted: u8,
+        progress: &Progress,
+    ) -> Result<(), Error> {
+        let before = self.ledger.get(&listing.url()).and_then(|record| record.replica.clone());
+        let is_holder = |peer: &Peer| before.as_ref().is_some_and(|before| before.holders.contains(&peer.0));
+        // The best last: holders, then other zones, and else in an order that a repeated put finds again.
+        let mut candidates = self.driver.other_members();
+        candidates.sort_by_cached_key(|(peer, is_near)| {
+            (is_holder(peer), !is_near, *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes())
+        });
+        let (me, others) = (self.driver.peer().map(|me| me.0), usize::from(wanted).saturating_sub(1));
+        let (mut chosen, mut reasons) = (Vec::<(Peer, u32)>::new(), BTreeSet::new());
+        let replica = loop {
+            chosen
+                .extend(std::iter::from_fn(|| candidates.pop()).take(others - chosen.len()).map(|(peer, _)| (peer, 0)));
+            if chosen.len() < others {
+                if before.is_none() {
+                    self.drop_everywhere(id).await?;
+                }
+                let reasons = reasons.into_iter().take(3).collect::<Vec<String>>().join("; ");
+                return Err(Error::NoRoom(format!(
+                    "only {} of {wanted} nodes can hold it: {reasons}",
+                    chosen.len() + 1
+                )));
+            }
+            let replica = Replica { wanted, holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect() };
+            let mut answers =
+                join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, id, Some(replica.clone())))).await.into_iter();
+            let (mut held, mut bytes) = (0, 0);
+            chosen.retain_mut(|(peer, silences)| {
+                let answer = answers.next().flatten();
+                *silences = if answer.is_some() { 0 } else { *silences + 1 };
+                let why = match answer {
+                    Some(Answer::Failed(why)) => why,
+                    None if *silences >= MAX_SILENCES => "it does not answer, or is of an older release".into(),
+                    answer => {
+                        held += usize::from(matches!(answer, Some(Answer::Done)));
+                        bytes += match answer {
+                            Some(Answer::Fetching(done)) => done.min(listing.size()),
+                            answer => answer.map_or(0, |_| listing.size()),
+                        };
+                        return true;
+                    }
+                };
+                reasons.insert(format!("{peer}: {why}"));
+                false
+            });
+            progress.set((bytes, listing.size() * others as u64));
+            if held == others {
+                break replica;
+            }
+            tokio::time::sleep(POLL).await;
+        };
+        self.update(listing, |record| record.replica = Some(replica)).await
+    }
+
+    /// Replaces the lost holders of a put, if this node is the first of those that are left.
+    pub(super) async fn repair(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
+        let (Some(replica), Some(me)) = (&record.replica, self.driver.peer()) else { return Ok(()) };
+        let members: BTreeSet<[u8; 32]> =
+            self.driver.other_members().iter().map(|(peer, _)| peer.0).chain([me.0]).collect();
+        let left: Vec<&[u8; 32]> = {
+            let mut absent = lock(&self.replicas.absent);
+            absent.retain(|peer, _| !members.contains(peer));
+            let mut is_lost =
+                |peer: &[u8; 32]| absent.entry(*peer).or_insert_with(Instant::now).elapsed() >= LOST_AFTER;
+            replica.holders.iter().filter(|peer| members.contains(*peer) || !is_lost(peer)).collect()
+        };
+        let wanted = usize::from(replica.wanted);
+        if left.len() >= wanted
+            || members.len() < wanted
+            || left.iter().find(|peer| members.contains(**peer)) != Some(&&me.0)
+        {
+            return Ok(());
+        }
+        let listing = self.recall(&record.url, &mut Caller::node()).await?;
+        if let super::address::Address::Put { id, .. } = listing.address {
+            self.replicate(&listing, id, replica.wanted, &Progress::default()).await?;
+            tracing::info!(url = record.url, replicas = wanted, "a lost replica was replaced");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! Which revision a digest belongs to: requests for manifests and blobs name none.
+//!
+//! Each repository has one document, with a line for each image: its revision, and the beginnings of its parts' digests. It is only a hint:
+//! the origin lists the revision for the caller, and the image must have the digest.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use nydus_rafs::Digest;
+
+use super::Collections;
+use super::address::Address;
+use super::image::Image;
+use crate::cache::document::{Document, Head, seconds_since_1970};
+use crate::cache::lock;
+
+/// Images of one repository; the oldest go.
+const MAX_LINES: usize = 256;
+/// Beyond this many repositories all are dropped from memory.
+const MAX_REPOSITORIES: usize = 256;
+
+/// The documents' bodies, for a node without room for documents.
+pub(super) type Revisions = Mutex<HashMap<Digest, String>>;
+
+fn key_of(address: &Address) -> Digest {
+    let repository = address.image_repository().unwrap_or_default();
+    Digest(blake3::derive_key("shoal documents: the images of a repository", repository.as_bytes()))
+}
+
+fn short(digest: &Digest) -> String {
+    hex::encode(&digest.0[..8])
+}
+
+/// Returns the revision of the line that has a digest.
+pub(super) fn revision_of<'a>(lines: &'a [String], digest: &Digest) -> Option<&'a str> {
+    let short = short(digest);
+    lines
+        .iter()
+        .filter_map(|line| line.split_once('\t'))
+        .find(|(_, parts)| parts.contains(&short))
+        .map(|(revision, _)| revision)
+}
+
+impl Collections {
+    /// Returns this node's lines and, unless those have `digest`, the cluster's.
+    pub(super) async fn lines(&self, address: &Address, digest: Option<&Digest>) -> Vec<String> {
+        let (key, mut lines) = (key_of(address), Vec::<String>::new());
+        let add = |lines: &mut Vec<String>, text: &[u8]| {
+            for line in String::from_utf8_lossy(text).lines().take(MAX_LINES) {
+                lines.extend((!lines.iter().any(|known| known == line)).then(|| line.to_owned()));
+            }
+        };
+        add(&mut lines, lock(&self.revisions).get(&key).map_or(&[], String::as_bytes));
+        add(&mut lines, &self.driver.document(key).await.unwrap_or_default().body);
+        if digest.is_none_or(|digest| revision_of(&lines, digest).is_none()) {
+            add(&mut lines, &self.driver.hint_of_peers(key).await.unwrap_or_default().body);
+        }
+        lines
+    }
+
+    /// Returns the address of the image that has a digest, as far as it is known.
+    pub(super) async fn with_digest(&self, address: Address, digest: &Digest) -> Address {
+        let lines = if address.is_default() { self.lines(&address, Some(digest)).await } else { Vec::new() };
+        revision_of(&lines, digest).map_or_else(|| address.clone(), |revision| address.at(revision))
+    }
+
+    /// Records an image for this node and the cluster.
+    pub(super) async fn note_image(&self, address: &Address, image: &Image) {
+        let parts: Vec<String> = image.parts().map(|part| short(&part.digest)).collect();
+        let (key, line) = (key_of(address), format!("{}\t{}", address.revision(), parts.join(" ")));
+        let before = self.driver.document(key).await;
+        if before
+            .as_ref()
+            .is_some_and(|own| !is_due(own) && String::from_utf8_lossy(&own.body).lines().any(|known| known == line))
+        {
+            return;
+        }
+        let mut lines = self.lines(address, None).await;
+        lines.retain(|known| *known != line);
+        lines.insert(0, line);
+        lines.truncate(MAX_LINES);
+        let body = lines.join("\n");
+        {
+            let mut revisions = lock(&self.revisions);
+            if revisions.len() >= MAX_REPOSITORIES {
+                revisions.clear();
+            }
+            revisions.insert(key, body.clone());
+        }
+        self.driver.keep_document(key, &among_members(body.into()), before.as_ref()).await;
+    }
+}
+
+/// Returns a document that is public among the members, which may read every cached piece too.
+pub(super) fn among_members(body: bytes::Bytes) -> Document {
+    let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
+    Document { head, body, ..Document::default() }
+}
+
+/// Whether a document is to be offered again: its home nodes may have changed.
+pub(super) fn is_due(document: &Document) -> bool {
+    document.age().is_none_or(|age| age.as_secs() >= 3600)
+}

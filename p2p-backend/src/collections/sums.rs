@@ -1,0 +1,291 @@
+//! Finds the sums that an image is made from: this node's own, a peer's, or those of a *proof*, which reads and hashes every file.
+//!
+//! A peer's sums do for an image that is named by its digest, which confirms them. For a tag they rest on the peer's signature, and only with
+//! `trust_peer_sums`; the proof then follows in the background.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nydus_rafs::Digest;
+use nydus_registry::control::collections as api;
+use nydus_scheduler::Peer;
+use nydus_scheduler::protocol::Urgency;
+use tokio::sync::watch;
+
+use super::address::Address;
+use super::image::Image;
+use super::ledger::Claim;
+use super::listing::{Listing, Shape};
+use super::revisions::{among_members, is_due};
+use super::{Caller, Collections, Error, Progress, spelling};
+use crate::cache::lock;
+
+/// The header of a document of sums with its signer and signature.
+const SIGNATURE: &str = "signature";
+/// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within five minutes.
+const ABANDONED: Duration = Duration::from_secs(900);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Bytes of a bootstrap's layer.
+const MAX_LAYER: u64 = 1 << 30;
+
+#[derive(Debug, Default)]
+pub(super) struct Proofs {
+    /// By the listing's id.
+    running: Mutex<HashMap<Digest, Arc<Proof>>>,
+    /// The last caller of each listing with a pending claim.
+    callers: Mutex<HashMap<String, Caller>>,
+}
+
+#[derive(Debug)]
+struct Proof {
+    progress: Progress,
+    asked: Mutex<Instant>,
+    outcome: watch::Sender<Option<Result<Bytes, Error>>>,
+}
+
+fn key_of(id: &Digest) -> Digest {
+    Digest(blake3::derive_key("shoal documents: the sums of a listing", &id.0))
+}
+
+impl Collections {
+    async fn build(&self, listing: &Arc<Listing>, sums: Bytes) -> Result<Image, Error> {
+        let listing = listing.clone();
+        self.driver.blocking(move || Image::new(&listing, &sums)).await
+    }
+
+    /// Returns the image of a listing, which has the part `wanted`. A proof goes on when this is dropped.
+    pub(super) async fn image(
+        self: &Arc<Self>,
+        listing: &Arc<Listing>,
+        caller: &Caller,
+        wanted: Option<&Digest>,
+        progress: &Progress,
+    ) -> Result<Image, Error> {
+        listing.require_files()?;
+        if listing.address.image_repository().is_none() {
+            return Err(Error::Invalid(format!(
+                "{} cannot be an image; name a whole model, an artifact or a put",
+                listing.address
+            )));
+        }
+        let image = match self.known_sums(listing).await {
+            Some(sums) => self.build(listing, sums).await?,
+            None => match self.image_of_peers(listing, caller, wanted).await {
+                Some(image) => image,
+                None => self.build(listing, self.await_proof(listing, caller, progress).await?).await?,
+            },
+        };
+        self.note_image(&listing.address, &image).await;
+        match wanted.filter(|wanted| image.part(wanted).is_none()) {
+            None => Ok(image),
+            Some(wanted) => Err(Error::Missing(format!(
+                "sha256:{wanted} is no image that this cluster knows, and {} is sha256:{}; pull its commit as a tag once, or use the name \
+                 that `nydusctl image` prints",
+                listing.address, image.index.digest
+            ))),
+        }
+    }
+
+    /// Returns the sums that the listing's name vouches for, or that this node has proved.
+    async fn known_sums(&self, listing: &Listing) -> Option<Bytes> {
+        let files = listing.distinct().filter(|file| listing.find(file.object).is_some());
+        if let Some(sums) = files.map(|file| file.sums.as_deref()).collect::<Option<Vec<_>>>() {
+            return Some(sums.concat().into());
+        }
+        let id = listing.id();
+        let own = self.driver.document(key_of(&id)).await?;
+        if is_due(&own) {
+            self.publish(&id, &own.body).await;
+        }
+        Some(own.body)
+    }
+
+    async fn publish(&self, id: &Digest, sums: &Bytes) {
+        let mut document = among_members(sums.clone());
+        document.set_header(SIGNATURE, self.driver.sign_sums(id, sums).map(hex::encode));
+        self.driver.keep_document(key_of(id), &document, None).await;
+    }
+
+    async fn image_of_peers(
+        self: &Arc<Self>,
+        listing: &Arc<Listing>,
+        caller: &Caller,
+        wanted: Option<&Digest>,
+    ) -> Option<Image> {
+        let (id, url) = (listing.id(), listing.url());
+        let theirs = if wanted.is_some() || self.trusts_sums {
+            self.driver.hint_of_peers(key_of(&id)).await?
+        } else {
+            return None;
+        };
+        let image = self.build(listing, theirs.body.clone()).await.ok()?;
+        if let Some(wanted) = wanted {
+            return image.part(wanted).is_some().then_some(image);
+        }
+        let signer = self.driver.trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let claim = Claim { signer: signer.0, layer: image.layer.digest.to_string(), is_refuted: false };
+        let records = self.ledger.records();
+        if records
+            .iter()
+            .flat_map(|record| &record.claims)
+            .any(|other| other.is_refuted && other.signer == claim.signer)
+        {
+            return None;
+        }
+        // Without a record a restart would forget the proof.
+        let noted = self.update(listing, move |record| _ = record.claims.insert(claim)).await;
+        noted.inspect_err(|error| tracing::debug!(url, %error, "a peer's sums are not used")).ok()?;
+        lock(&self.proofs.callers).insert(url, caller.clone());
+        Some(image)
+    }
+
+    /// Lets a pending proof of a private listing use the credential of its reader.
+    pub(super) fn note_reader(&self, listing: &Listing, caller: &Caller) {
+        if caller.credential.authorization.is_some()
+            && self.ledger.get(&listing.url()).is_some_and(|record| record.awaits_proof())
+        {
+            lock(&self.proofs.callers).insert(listing.url(), caller.clone());
+        }
+    }
+
+    fn start_proof(self: &Arc<Self>, listing: &Arc<Listing>, caller: &Caller, urgency: Urgency) -> Arc<Proof> {
+        let (id, mut running) = (listing.id(), lock(&self.proofs.running));
+        if let Some(proof) = running.get(&id) {
+            *lock(&proof.asked) = Instant::now();
+            return proof.clone();
+        }
+        let proof = Arc::new(Proof {
+            progress: Progress::default(),
+            asked: Instant::now().into(),
+            outcome: watch::Sender::new(None),
+        });
+        running.insert(id, proof.clone());
+        let (own, task, listing, caller) = (self.clone(), proof.clone(), listing.clone(), caller.clone());
+        self.driver.spawn(async move {
+            let abandoned = async || {
+                while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
+                    tokio::time::sleep(left).await;
+                }
+            };
+            tracing::info!(url = listing.url(), size = listing.size(), "reading the files of an image");
+            let outcome = tokio::select! {
+                outcome = own.prove(&listing, &caller, urgency, &task.progress) => outcome,
+                () = abandoned() => Err(Error::Unavailable("no pull waits for it any more".into())),
+            };
+            match &outcome {
+                Ok(sums) => {
+                    own.publish(&id, sums).await;
+                    own.judge(&listing, sums).await;
+                    tracing::info!(url = listing.url(), "the files of an image match their hashes");
+                }
+                Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
+            }
+            let is_kept = outcome.is_ok() && !own.driver.documents.has(&key_of(&id));
+            task.outcome.send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
+            if is_kept {
+                abandoned().await;
+            }
+            lock(&own.proofs.running).remove(&id);
+        });
+        proof
+    }
+
+    async fn await_proof(
+        self: &Arc<Self>,
+        listing: &Arc<Listing>,
+        caller: &Caller,
+        progress: &Progress,
+    ) -> Result<Bytes, Error> {
+        let proof = self.start_proof(listing, caller, Urgency::Demand);
+        let mut outcome = proof.outcome.subscribe();
+        loop {
+            *lock(&proof.asked) = Instant::now();
+            progress.set(proof.progress.get());
+            if let Some(outcome) = outcome.borrow_and_update().clone() {
+                return outcome;
+            }
+            drop(tokio::time::timeout(PROGRESS_INTERVAL, outcome.changed()).await);
+        }
+    }
+
+    /// Starts or continues the proof of a listing with a pending claim.
+    pub(super) async fn follow_claim(self: &Arc<Self>, url: &str) -> Result<(), Error> {
+        let mut caller = lock(&self.proofs.callers).get(url).cloned().unwrap_or_else(Caller::node);
+        let listing = self.recall(url, &mut caller).await?;
+        match self.known_sums(&listing).await {
+            Some(sums) => self.judge(&listing, &sums).await,
+            None => drop(self.start_proof(&listing, &caller, Urgency::Prefetch)),
+        }
+        Ok(())
+    }
+
+    /// Compares the pending claims about a listing with its proved sums.
+    async fn judge(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
+        let url = listing.url();
+        let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else { return };
+        let Ok(image) = self.build(listing, sums.clone()).await else { return };
+        let layer = image.layer.digest.to_string();
+        for claim in record.claims.iter().filter(|claim| !claim.is_refuted && claim.layer != layer) {
+            let signer = Peer(claim.signer);
+            listing.distinct().take(1).for_each(|file| self.driver.distrust(signer, file.object));
+            tracing::error!(
+                url, %signer, layer = claim.layer,
+                "a peer has signed false sums, and containers of this image may have read wrong bytes; `nydusctl cache ls` names them: \
+                 stop them, and remove the image"
+            );
+        }
+        let judged = self.update(listing, move |record| {
+            let claims = std::mem::take(&mut record.claims).into_iter().filter(|claim| claim.layer != layer);
+            record.claims = claims.map(|claim| Claim { is_refuted: true, ..claim }).collect();
+        });
+        if let Err(error) = judged.await {
+            tracing::warn!(url, %error, "could not record the proof of an image");
+        }
+        lock(&self.proofs.callers).remove(&url);
+    }
+
+    /// Makes the image at a URL, and returns its name. A Nydus image of a registry has one already.
+    pub(crate) async fn name_image(
+        self: &Arc<Self>,
+        url: &str,
+        listing: &Arc<Listing>,
+        caller: &Caller,
+        progress: &Progress,
+    ) -> Result<api::Image, Error> {
+        let (address, wanted) = (&listing.address, self.parse(url, &mut caller.clone())?.1);
+        let reference = match (listing.shape, address) {
+            (Shape::Layers { bootstrap: Some(_) }, _) => listing.url().replacen("oci://", "", 1),
+            _ => {
+                let digest = self.image(listing, caller, wanted.as_ref(), progress).await?.index.digest;
+                // With the commit in its name it can be made again when no node remembers it.
+                let has_commit = matches!(address, Address::Hub { .. }) && spelling::is_part(address.revision());
+                let commit = if has_commit { format!("/{}", address.revision()) } else { String::new() };
+                format!("{}/{}{commit}@sha256:{digest}", self.listen, address.image_repository().unwrap_or_default())
+            }
+        };
+        Ok(api::Image { url: listing.url(), reference, mirror: self.listen.to_string() })
+    }
+
+    /// Returns the tar with the bootstrap of the image at a URL.
+    pub(crate) async fn layer(self: &Arc<Self>, url: &str, caller: &mut Caller) -> Result<Bytes, Error> {
+        let (wanted, listing) = (self.parse(url, caller)?.1, self.resolve(url, caller).await?);
+        let Shape::Layers { bootstrap: Some(bootstrap) } = listing.shape else {
+            return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.layer.bytes);
+        };
+        let file = listing.find(bootstrap).filter(|file| file.size <= MAX_LAYER);
+        let file = file.ok_or_else(|| {
+            Error::Invalid(format!("{}: its bootstrap is empty, or larger than 1 GiB", listing.address))
+        })?;
+        let layer = self.read_all(file, caller).await?;
+        if !layer.starts_with(b"\x1f\x8b") {
+            return Ok(layer.into());
+        }
+        let unpack =
+            move || nydus_registry::input::read_stream(flate2::read::MultiGzDecoder::new(&layer[..]), MAX_LAYER);
+        let tar = self.driver.blocking(unpack).await;
+        tar.map(Bytes::from)
+            .map_err(|error| Error::Invalid(format!("{}: its bootstrap cannot be unpacked: {error}", listing.address)))
+    }
+}

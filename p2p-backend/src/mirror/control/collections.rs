@@ -1,0 +1,137 @@
+//! The control socket's routes for collections; see [`nydus_registry::control::collections`].
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use axum::{Json, Router};
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, StatusCode};
+use nydus_registry::control::collections::{Line, Named, Pin};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::collections::{Caller, Collections, Error, Progress};
+use crate::sources::Listener;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+type Own = State<Arc<Collections>>;
+type Reply = Result<Response, Error>;
+
+#[derive(Deserialize)]
+struct Content {
+    url: String,
+    object: String,
+}
+
+#[derive(Deserialize)]
+struct Offset {
+    #[serde(default)]
+    offset: u64,
+}
+
+pub(super) fn routes(collections: Arc<Collections>) -> Router {
+    Router::new()
+        .route("/files/list", post(list))
+        .route("/files/content", get(content))
+        .route("/files/status", post(status))
+        .route("/images", post(image))
+        .route("/images/layer", get(layer))
+        .route("/puts", post(begin_put))
+        .route("/puts/{id}", post(finish_put))
+        .route("/puts/{id}/{sha256}", put(receive))
+        .route("/cache/pin", post(pin))
+        .route("/cache/unpin", post(|own, body| release(own, body, false)))
+        .route("/cache/rm", post(|own, body| release(own, body, true)))
+        .with_state(collections)
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        (self.status(), Json(Line::<()>::Error(self.to_string()))).into_response()
+    }
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    // The text of an error may repeat a value, which may be a signed URL.
+    serde_json::from_slice(body).map_err(|error| {
+        Error::Invalid(format!("malformed request: {}", nydus_registry::text::without_value(&error.to_string())))
+    })
+}
+
+/// Answers with a line for the progress of a task, again and again, and one for its end. The task ends with the connection.
+fn lines<T: Serialize, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    task: impl FnOnce(Arc<Progress>) -> F,
+) -> Reply {
+    let progress = Arc::new(Progress::default());
+    let lines = futures::stream::unfold(Some((Box::pin(task(progress.clone())), progress)), |running| async move {
+        let (mut task, progress) = running?;
+        let (line, next) = match (tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await, progress.get()) {
+            (Ok(Ok(result)), _) => (Line::Result(result), None),
+            (Ok(Err(error)), _) => (Line::Error(error.to_string()), None),
+            (Err(_), (done, total)) => (Line::Progress { done, total }, Some((task, progress))),
+        };
+        Some((Ok::<_, Infallible>(serde_json::to_string(&line).ok()? + "\n"), next))
+    });
+    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+}
+
+async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let listing = own.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    Ok(Json(listing.describe()?).into_response())
+}
+
+async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {
+    let (request, _) = request.into_parts();
+    let mut caller = Caller::new(&request.headers, Listener::Node);
+    own.content(&*own.recall(&url, &mut caller).await?, &object, &caller, &request).await
+}
+
+async fn status(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let listing = own.recall(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    Ok(Json(own.status(&listing)).into_response())
+}
+
+async fn image(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let (Named { url }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Pods));
+    let listing = own.resolve(&url, &mut caller).await?;
+    lines(|progress| async move { own.name_image(&url, &listing, &caller, &progress).await })
+}
+
+async fn layer(State(own): Own, Query(Named { url }): Query<Named>, headers: HeaderMap) -> Reply {
+    Ok(own.layer(&url, &mut Caller::new(&headers, Listener::Pods)).await?.into_response())
+}
+
+async fn begin_put(State(own): Own, body: Bytes) -> Reply {
+    Ok(Json(own.begin_put(parse(&body)?).await?).into_response())
+}
+
+async fn receive(
+    State(own): Own,
+    Path((id, sha256)): Path<(String, String)>,
+    Query(from): Query<Offset>,
+    body: Body,
+) -> Reply {
+    own.receive(&id, &sha256, from.offset, body).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn finish_put(State(own): Own, Path(id): Path<String>) -> Reply {
+    lines(|progress| async move { own.finish_put(&id, &progress).await })
+}
+
+async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let (Pin { url, expires }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Node));
+    let listing = own.resolve(&url, &mut caller).await?;
+    lines(|progress| async move { own.pin(&url, &listing, expires, &caller, &progress).await })
+}
+
+async fn release(State(own): Own, body: Bytes, removes: bool) -> Reply {
+    Ok(Json(own.release(&parse::<Named>(&body)?.url, removes).await?).into_response())
+}

@@ -1,0 +1,165 @@
+//! What collections ask of the sources: where a URL belongs, which files are there, and whether a caller may read one.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::HeaderValue;
+use nydus_scheduler::Object;
+use url::Url;
+
+use super::download::File;
+use super::lookup::successful;
+use super::{Failure, Kind, Listener, Source, Sources, hub, path};
+use crate::origin::Credential;
+use crate::transfer::context::FetchContext;
+
+/// Files of a bucket that are asked about at once.
+const CONCURRENCY: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct Listed {
+    pub(crate) path: String,
+    pub(crate) size: u64,
+    pub(crate) object: Object,
+    pub(crate) locator: String,
+}
+
+/// What a URL or a locator names at a source.
+#[derive(Debug)]
+pub(crate) enum Located {
+    /// `[datasets/]ORG/NAME`, revision and path.
+    InRepository([String; 3]),
+    Package,
+    File(Url),
+}
+
+impl Source {
+    /// Returns the context and the size of a file that the caller may read.
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        locator: &str,
+        credential: &Credential,
+    ) -> Result<(FetchContext, u64), Failure> {
+        if path::canonical(locator).as_deref() != Some(locator) {
+            return Err(Failure::Path);
+        }
+        let (document, credential) = match self.kind {
+            Kind::HuggingFace => hub::describe(self, locator, credential).await?,
+            _ => (self.document(self.about_file(locator, credential)).await?, credential.clone()),
+        };
+        let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
+        if file.document.head.size == Some(0) {
+            file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
+        }
+        let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
+        self.driver.wake(access.object.0).await;
+        self.driver.admit(&access, size);
+        let (key, credential) = (self.keys.key(&access), file.credential);
+        Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
+    }
+}
+
+impl Sources {
+    fn named(&self, name: &str) -> Result<&Arc<Source>, Failure> {
+        self.all.iter().find(|source| source.client.name == name).ok_or_else(|| Failure::Source(name.to_owned()))
+    }
+
+    /// Returns the names of the hubs, in the order of the configuration.
+    pub(crate) fn hubs(&self) -> impl Iterator<Item = &str> {
+        self.all.iter().filter(|source| source.kind == Kind::HuggingFace).map(|source| &*source.client.name)
+    }
+
+    /// Returns what a source is shown for a caller. A hub takes the password of an account as the token.
+    pub(crate) fn credential(
+        &self,
+        name: &str,
+        theirs: &Credential,
+        listener: Listener,
+    ) -> Result<Credential, Failure> {
+        let source = self.named(name)?;
+        let token = |basic: &HeaderValue| {
+            let account = STANDARD.decode(basic.as_bytes().strip_prefix(b"Basic ")?).ok()?;
+            let password = account.splitn(2, |byte| *byte == b':').nth(1)?;
+            let mut token = HeaderValue::from_bytes(&[b"Bearer ", password.trim_ascii()].concat()).ok()?;
+            token.set_sensitive(true);
+            Some(token)
+        };
+        let for_hub = theirs.authorization.as_ref().filter(|_| source.kind == Kind::HuggingFace).and_then(token);
+        let (authorization, query) = (for_hub.or_else(|| theirs.authorization.clone()), theirs.query.clone());
+        let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
+        Ok(Credential { authorization, query, is_lent })
+    }
+
+    /// Returns the source with the longest URL above `url`, and the locator there.
+    pub(crate) fn source_of(&self, url: &Url) -> Option<(&str, String)> {
+        let path = path::canonical(url.path())?;
+        let below =
+            self.all.iter().filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
+        let below =
+            below.filter_map(|source| Some((&*source.client.name, path.strip_prefix(source.client.url.path())?)));
+        below.min_by_key(|(_, locator)| locator.len()).map(|(name, locator)| (name, locator.to_owned()))
+    }
+
+    /// Returns the source that has a key of a bucket, and the locator there.
+    pub(crate) fn source_of_key(&self, bucket: &str, key: &str) -> Option<(&str, String)> {
+        let mut servers = self.all.iter().filter(|source| source.kind == Kind::Files);
+        servers.find_map(|source| Some((&*source.client.name, source.locator_of_key(bucket, key)?)))
+    }
+
+    pub(crate) fn locate(&self, name: &str, locator: &str) -> Option<Located> {
+        let source = self.named(name).ok()?;
+        match source.kind {
+            Kind::HuggingFace => hub::split(locator).map(Located::InRepository),
+            Kind::PyPi => Some(Located::Package),
+            Kind::Files => Some(Located::File(source.url(locator, None))),
+        }
+    }
+
+    /// Returns the commit of a revision, and its files.
+    pub(crate) async fn list_repository(
+        &self,
+        name: &str,
+        repository: &str,
+        revision: &str,
+        credential: &Credential,
+    ) -> Result<(String, Vec<Listed>), Failure> {
+        Box::pin(hub::list(self.named(name)?, repository, revision, credential)).await
+    }
+
+    /// Returns the files below `prefix`, which ends with a slash unless it is empty.
+    pub(crate) async fn list_bucket(
+        &self,
+        name: &str,
+        bucket: &str,
+        prefix: &str,
+        credential: &Credential,
+    ) -> Result<Vec<Listed>, Failure> {
+        let source = self.named(name)?;
+        let mut keys = source.keys(bucket, prefix, credential).await?;
+        // Consoles make an empty object for each folder.
+        keys.retain(|key| !key.ends_with('/') && key.starts_with(prefix));
+        let describe = |key: String| async move {
+            let locator = source.locator_of_key(bucket, &key).ok_or(Failure::Path)?;
+            let (context, size) = source.admit(&locator, credential).await?;
+            Ok(Listed { path: key[prefix.len()..].to_owned(), size, object: context.access.object, locator })
+        };
+        futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await
+    }
+
+    /// Returns the context and the size of a file that the caller may read.
+    pub(crate) async fn admit(
+        &self,
+        name: &str,
+        locator: &str,
+        credential: &Credential,
+    ) -> Result<(FetchContext, u64), Failure> {
+        Box::pin(self.named(name)?.admit(locator, credential)).await
+    }
+
+    /// Succeeds if the source itself has just accepted the caller for a file.
+    pub(crate) async fn confirm(&self, name: &str, locator: &str, credential: &Credential) -> Result<(), Failure> {
+        successful(Box::pin(self.named(name)?.resolve(locator, credential)).await?.document).map(drop)
+    }
+}
