@@ -113,8 +113,9 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     if kubernetes.watches_secrets {
         tokio::spawn(keychain.secrets().clone().watch(kubernetes.kubeconfig.clone()));
     }
-    if let Some(node) = kubernetes.event_node {
-        tokio::spawn(events::report(daemons.clone(), kubernetes.kubeconfig, node));
+    let event_target = kubernetes.event_node.map(|node| (kubernetes.kubeconfig, node));
+    if let Some((kubeconfig, node)) = event_target.clone() {
+        tokio::spawn(events::report(daemons.clone(), kubeconfig, node));
     }
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));
@@ -132,6 +133,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
+    tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     // Before any nydusd starts: its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
     if let Some(listener) = metrics_listener {

@@ -21,20 +21,20 @@ pub(super) struct Inventory {
     /// nydusd's cache directory.
     cache: PathBuf,
     limits: Limits,
-    images: Vec<Image>,
+    pub(super) images: Vec<Image>,
 }
 
 #[derive(Debug, Serialize)]
-struct Image {
+pub(super) struct Image {
     /// The bootstrap snapshot.
     id: u64,
-    names: BTreeSet<String>,
+    pub(super) names: BTreeSet<String>,
     /// Of its indexes, manifests and configuration.
     digests: BTreeSet<String>,
     /// With the bootstrap's layer, which the mirror may have.
-    blobs: BTreeSet<String>,
+    pub(super) blobs: BTreeSet<String>,
     /// Their snapshot keys.
-    containers: Vec<String>,
+    pub(super) containers: Vec<String>,
 }
 
 /// Lists the images. `names` has containerd's names by snapshot.

@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two Events for one image and cause.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// Characters of nydusd's error; the API accepts a message of 1 KiB.
-const MAX_DETAIL: usize = 600;
+/// Characters of a message; the API accepts 1 KiB.
+const MAX_MESSAGE: usize = 900;
 
 /// Never returns.
 pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) {
@@ -35,8 +35,9 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
             {
                 continue;
             }
-            let created = tokio::time::timeout(API_TIMEOUT, create(&kubeconfig, &node, &failed)).await;
-            if let Err(error) = created.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            let FailedReads { image, cause, count, error } = &failed;
+            let message = format!("Containers of {image} got I/O errors ({cause}, {count} so far): {error}");
+            if let Err(error) = create(&kubeconfig, &node, "ImageReadFailed", &message).await {
                 if !std::mem::replace(&mut warned, true) {
                     tracing::warn!(
                         error = text::report(&*error),
@@ -51,9 +52,9 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
     }
 }
 
-async fn create(kubeconfig: &Path, node: &str, failed: &FailedReads) -> anyhow::Result<()> {
-    let FailedReads { image, cause, count, error } = failed;
-    let (detail, now) = (error.chars().take(MAX_DETAIL).collect::<String>(), Some(Time(Timestamp::now())));
+/// Creates a Warning on the Node.
+pub(crate) async fn create(kubeconfig: &Path, node: &str, reason: &str, message: &str) -> anyhow::Result<()> {
+    let now = Some(Time(Timestamp::now()));
     let named = |text: &str| Some(text.to_owned());
     let event = Event {
         metadata: ObjectMeta { generate_name: Some(format!("{node}.")), ..ObjectMeta::default() },
@@ -65,14 +66,17 @@ async fn create(kubeconfig: &Path, node: &str, failed: &FailedReads) -> anyhow::
             ..ObjectReference::default()
         },
         type_: named("Warning"),
-        reason: named("ImageReadFailed"),
-        message: Some(format!("Containers of {image} got I/O errors ({cause}, {count} so far): {detail}")),
+        reason: named(reason),
+        message: Some(message.chars().take(MAX_MESSAGE).collect()),
         source: Some(EventSource { component: named("nydus-snapshotter"), host: named(node) }),
         count: Some(1),
         first_timestamp: now.clone(),
         last_timestamp: now,
         ..Event::default()
     };
-    Api::namespaced(super::client(kubeconfig).await?, "default").create(&PostParams::default(), &event).await?;
-    Ok(())
+    let create = async {
+        Api::namespaced(super::client(kubeconfig).await?, "default").create(&PostParams::default(), &event).await?;
+        Ok(())
+    };
+    tokio::time::timeout(API_TIMEOUT, create).await?
 }

@@ -1,0 +1,85 @@
+//! Names the containers of an image that the mirror has made from a peer's false sums. The mirror knows no containers.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nydus_registry::http::{Proxy, Timeouts};
+use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, Scheme};
+use nydus_registry::text;
+
+use super::images;
+use super::system_api::Sources;
+use crate::kubernetes::events;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_RESPONSE: usize = 1 << 20;
+/// Containers in one message.
+const MAX_NAMED: usize = 5;
+
+/// Never returns. `events` are the kubeconfig and the Node that gets an Event.
+pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
+    let (mut mirrors, mut told) = (HashMap::new(), HashSet::new());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let found = check(&sources, &mut mirrors).await;
+        let found = found.inspect_err(|error| {
+            tracing::debug!(error = text::report(&**error), "could not ask the mirror about its images");
+        });
+        for (image, containers) in found.unwrap_or_default().into_iter().filter(|both| told.insert(both.clone())) {
+            tracing::error!(
+                image,
+                ?containers,
+                "this image was made from a peer's false sums; stop its containers, and remove it"
+            );
+            let Some((kubeconfig, node)) = &events else { continue };
+            let (count, named) = (containers.len(), &containers[..containers.len().min(MAX_NAMED)]);
+            let message = format!(
+                "{image} was made from a peer's false sums; remove it, and stop its {count} containers: {}",
+                named.join(", ")
+            );
+            if let Err(error) = events::create(kubeconfig, node, "ImageRefuted", &message).await {
+                tracing::warn!(error = text::report(&*error), "cannot create an Event");
+            }
+        }
+    }
+}
+
+/// Returns the refuted images with their containers.
+async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyhow::Result<Vec<(String, Vec<String>)>> {
+    let meta = sources.meta.clone();
+    let instances = tokio::task::spawn_blocking(move || meta.instances()).await??;
+    let names = instances.iter().filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
+    let is_local = |host: &str| ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|local| host.starts_with(local));
+    let is_made = |name: &Reference| {
+        is_local(name.host()) && ["hf/", "model/"].iter().any(|kind| name.repository().starts_with(kind))
+    };
+    let mut layers = BTreeSet::new();
+    for host in names.filter(is_made).map(|name| name.host().to_owned()).collect::<BTreeSet<_>>() {
+        if !mirrors.contains_key(&host) {
+            let options = ClientOptions {
+                scheme: Scheme::Http,
+                proxy: Proxy::Direct,
+                timeouts: Timeouts::MIRROR,
+                ..ClientOptions::default()
+            };
+            mirrors.insert(host.clone(), Client::new(&host, options)?);
+        }
+        let client = &mirrors[&host];
+        let response = client
+            .call(&Call::new(axum::http::Method::GET, client.url("v2/_refuted").await?, "", Access::Pull))
+            .await?;
+        if response.status().is_success() {
+            layers.extend(serde_json::from_slice::<Vec<String>>(
+                &client.http().body(response).beginning(MAX_RESPONSE).await.0,
+            )?);
+        }
+    }
+    if layers.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (names, sources) = (sources.daemons.repositories().names().await, sources.clone());
+    let images = tokio::task::spawn_blocking(move || images::list(&sources, names)).await??.images;
+    let refuted = images.into_iter().filter(|image| !image.blobs.is_disjoint(&layers));
+    Ok(refuted.map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers)).collect())
+}
