@@ -12,6 +12,12 @@ use crate::sys::mount;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns whether something is mounted at a resolved path, without touching it.
+#[doc(hidden)]
+pub fn is_mountpoint(path: &Path) -> bool {
+    matches!(mount::mounted(path), Ok(Some(_)))
+}
+
 /// Returns whether a killed daemon left a FUSE mount at `mountpoint`: its socket has no listener, or the mount is disconnected.
 pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
     let fuse = matches!(mount::mounted(mountpoint), Ok(Some(mounted)) if mounted.fstype.starts_with("fuse"));

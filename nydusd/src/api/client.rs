@@ -319,7 +319,8 @@ pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
 }
 
 /// Appends a percent-encoded query.
-pub(crate) fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
+#[doc(hidden)]
+pub fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
     for (index, (key, value)) in pairs.iter().enumerate() {
         out.push(if index == 0 { '?' } else { '&' });

@@ -1,20 +1,22 @@
-//! `nydusctl cache`: lists, verifies and prunes nydusd's cache and the mirror's.
+//! `nydusctl cache`: lists, pins, verifies and prunes nydusd's cache and the mirror's.
 
+mod keep;
 mod ls;
-mod places;
+pub(super) mod places;
 mod prune;
 mod select;
 mod survey;
-mod terminal;
+pub(super) mod terminal;
 mod verify;
 
 use std::path::PathBuf;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use nydus_registry::space::Size;
 use serde_json::Value;
 
+use crate::mirror::{self, Login, Mirror};
 use places::Places;
 use prune::Goal;
 use survey::{Severity, Survey};
@@ -27,7 +29,7 @@ The snapshotter, its daemons and the mirror are found through their configuratio
 mirror only if it is named.
 
 IMAGE is a name (nginx, nginx:1.27, registry.example/app:1), a digest of an image or blob or its first 6 digits or more, or an ID from \
-`cache ls`.
+`cache ls`. It may also be the URL of a model, a package, a file or a put, or the end of one that `cache ls` shows.
 
 Exit status: 0 on success; 1 if a daemon failed, data was corrupt or could not be checked, or data could not be freed; 2 for invalid \
 arguments.";
@@ -42,9 +44,25 @@ pub(super) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show both caches by image, and their limits
+    /// Show both caches by image, model, package and file, and their limits
     #[command(visible_alias = "list", after_help = AFTER_HELP)]
     Ls,
+    /// Fetch all of it into the mirror's cache, and never evict it
+    #[command(after_help = AFTER_HELP)]
+    Pin {
+        image: String,
+        /// End the pin after this time, such as 30m or 7d
+        #[arg(long, value_name = "TIME", value_parser = mirror::end_of)]
+        ttl: Option<u64>,
+        #[command(flatten)]
+        login: Login,
+    },
+    /// Let it be evicted again
+    #[command(after_help = AFTER_HELP)]
+    Unpin { image: String },
+    /// Unpin and evict it; a put is removed from all nodes
+    #[command(after_help = AFTER_HELP)]
+    Rm { image: String },
     /// Compare cached data with its digests, and drop what is corrupt
     #[command(after_help = AFTER_HELP)]
     Verify {
@@ -84,8 +102,16 @@ pub(super) async fn run(Options { places, command }: Options, sock: Option<PathB
         ensure!(!survey.lacks(Severity::Unchecked), "no cache can be read: see the notes");
         bail!("no cache found: name its place with --sock, --root or --mirror-dir");
     }
+    let mirror = places
+        .mirror
+        .as_deref()
+        .map(Mirror::at)
+        .context("only the mirror pins; omit --no-mirror, or give --mirror-dir");
     let Outcome { text, mut json, failure } = match command {
         Command::Ls => ls::run(&survey),
+        Command::Pin { image, ttl, login } => keep::pin(&survey, mirror?, &image, ttl, &login).await?,
+        Command::Unpin { image } => keep::unpin(&survey, mirror?, &image).await?,
+        Command::Rm { image } => keep::remove(&survey, mirror.ok(), &image).await?,
         Command::Verify { image } => {
             let selection = image.map(|image| select::select(&survey, &image)).transpose()?;
             verify::run(&survey, selection.as_ref()).await

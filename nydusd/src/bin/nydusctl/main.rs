@@ -1,10 +1,15 @@
 //! `nydusctl`: queries and controls nydusd and nydus-p2p.
 
 mod cache;
+mod get;
+mod image;
 mod info;
 mod metrics;
+mod mirror;
 mod mount;
 mod profile;
+mod progress;
+mod put;
 mod set;
 mod swarm;
 mod trace;
@@ -46,25 +51,34 @@ enum Command {
     Set(set::Options),
     /// Show metrics
     Metrics(metrics::Options),
-    /// Mount an image in a running daemon
+    /// Mount a model or an image on a directory, or an image in a running daemon
+    #[command(override_usage = mount::USAGE, after_help = mirror::URLS)]
     Mount(mount::Options),
+    /// Download a file or a directory through the cluster
+    #[command(after_help = mirror::URLS)]
+    Get(get::Options),
+    /// Offer a file or a directory to the cluster, and print its name
+    Put(put::Options),
+    /// Print the image name and digest of a model, an artifact or a put
+    #[command(after_help = mirror::URLS)]
+    Image(image::Options),
     /// List the files of an image's startup profile, for `nydusify optimize --prefetch-files`
     Profile(profile::Options),
     /// Trace what reads wait for while containers start
     Trace(trace::Options),
-    /// List, verify or prune the caches of nydusd and nydus-p2p
+    /// List, pin, verify or prune the caches of nydusd and nydus-p2p
     #[command(after_help = cache::AFTER_HELP)]
     Cache(cache::Options),
     /// Inspect the P2P cluster, or delete a blob from it
     Swarm(swarm::Options),
     /// Replace the running nydusd without stopping containers
     Upgrade(upgrade::Options),
-    /// Unmount an image
+    /// Unmount a directory, or an image in a running daemon
     Umount(umount::Options),
 }
 
 impl Cli {
-    /// Returns `--sock`, which all commands but `cache` and `swarm` require.
+    /// Returns `--sock`, which the commands for one nydusd require.
     fn socket(&self) -> Result<&Path, clap::Error> {
         let missing = "the following required arguments were not provided:\n  --sock <PATH>";
         self.sock.as_deref().ok_or_else(|| Cli::command().error(ErrorKind::MissingRequiredArgument, missing))
@@ -93,13 +107,16 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Info => info::run(&client(), cli.raw).await,
         Command::Set(options) => set::run(&client(), options).await,
         Command::Metrics(options) => metrics::run(&client(), options, cli.raw).await,
-        Command::Mount(options) => mount::run(&client(), options).await,
+        Command::Mount(options) => mount::run(client, options, cli.raw).await,
+        Command::Get(options) => get::run(options, cli.raw).await,
+        Command::Put(options) => put::run(options, cli.raw).await,
+        Command::Image(options) => image::run(options, cli.raw).await,
         Command::Profile(options) => profile::run(&client(), options).await,
         Command::Trace(options) => print(&trace::run(&client(), &options, cli.raw).await?),
         Command::Cache(options) => cache::run(options, cli.sock, cli.raw).await,
         Command::Swarm(options) => print(&swarm::run(&options, cli.raw).await?),
         Command::Upgrade(options) => upgrade::run(&client(), options).await,
-        Command::Umount(options) => umount::run(&client(), options).await,
+        Command::Umount(options) => umount::run(client, options).await,
     }
 }
 

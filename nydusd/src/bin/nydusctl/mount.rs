@@ -1,4 +1,6 @@
-//! `nydusctl mount`: mounts an image.
+//! `nydusctl mount`: mounts a URL on a directory, or an image inside a running daemon.
+
+pub(super) mod host;
 
 use std::path::PathBuf;
 
@@ -6,24 +8,52 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_registry::input;
 use nydusd::api::{Client, MountRequest};
+use serde_json::json;
+
+use crate::cache::terminal;
+use crate::mirror::{Login, Place, url_of};
+
+pub(super) const USAGE: &str = "\
+nydusctl mount [OPTIONS] <URL> <DIR>
+       nydusctl --sock <PATH> mount --source <SOURCE> --config <CONFIG> --mountpoint <MOUNTPOINT> --type <KIND>";
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
+    /// A model, an artifact, a put, or the name of a Nydus image
+    #[arg(requires = "dir", value_parser = url_of, conflicts_with_all = ["source", "mountpoint", "kind"])]
+    url: Option<String>,
+    /// Where its files appear
+    dir: Option<PathBuf>,
+    /// Configuration file of the image [default with URL: /etc/nydus/nydusd-config.json]
+    #[arg(short, long, required_unless_present = "url")]
+    config: Option<PathBuf>,
+    /// Directory for the state and the cache of each mount
+    #[arg(long, value_name = "DIR", default_value = host::WORK_DIR)]
+    work_dir: PathBuf,
+    #[command(flatten)]
+    login: Login,
     /// Path of the bootstrap
-    #[arg(short, long)]
-    source: String,
-    /// Configuration file of the image
-    #[arg(short, long)]
-    config: PathBuf,
+    #[arg(short, long, required_unless_present = "url", help_heading = "In a running daemon")]
+    source: Option<String>,
     /// Mountpoint inside the daemon
-    #[arg(short, long)]
-    mountpoint: String,
+    #[arg(short, long, required_unless_present = "url", help_heading = "In a running daemon")]
+    mountpoint: Option<String>,
     /// Kind of filesystem
-    #[arg(short = 't', long = "type", value_parser = ["rafs", "passthrough_fs"])]
-    kind: String,
+    #[arg(short = 't', long = "type", value_parser = ["rafs", "passthrough_fs"], required_unless_present = "url", help_heading = "In a running daemon")]
+    kind: Option<String>,
+    #[command(flatten)]
+    place: Place,
 }
 
-pub(super) async fn run(client: &Client, Options { source, config, mountpoint, kind }: Options) -> anyhow::Result<()> {
+pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
+    let Options { url, dir, config, work_dir, login, source, mountpoint, kind, place } = options;
+    if let Some((url, dir)) = url.zip(dir) {
+        let image = host::mount(place.mirror()?, login.credential(&url)?, url, &dir, config, &work_dir).await?;
+        let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
+        return terminal::output(&if raw { terminal::json(&json!(image)) } else { text });
+    }
+    let (client, config) = (client(), config.unwrap_or_default());
+    let [source, mountpoint, kind] = [source, mountpoint, kind].map(Option::unwrap_or_default);
     let text = input::read_text(&config, input::MAX_CONFIG)
         .with_context(|| format!("could not read configuration {}", config.display()))?;
     let request = MountRequest { fs_type: kind, source, config: text, prefetch_files: None };

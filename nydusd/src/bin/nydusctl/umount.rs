@@ -1,16 +1,33 @@
-//! `nydusctl umount`: unmounts an image.
+//! `nydusctl umount`: unmounts a directory, or an image inside a running daemon.
+
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
 use nydusd::api::Client;
 
+use crate::mount::host;
+
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// Mountpoint inside the daemon
-    #[arg(short, long)]
-    mountpoint: String,
+    /// A directory of `nydusctl mount URL DIR`
+    dir: Option<PathBuf>,
+    /// As for `mount`
+    #[arg(long, value_name = "DIR", default_value = host::WORK_DIR)]
+    work_dir: PathBuf,
+    /// Mountpoint inside the daemon of --sock
+    #[arg(short, long, required_unless_present = "dir", conflicts_with = "dir")]
+    mountpoint: Option<String>,
 }
 
-pub(super) async fn run(client: &Client, Options { mountpoint }: Options) -> anyhow::Result<()> {
-    client.umount(&mountpoint).await.with_context(|| format!("could not unmount {mountpoint}"))
+pub(super) async fn run(
+    client: impl FnOnce() -> Client,
+    Options { dir, work_dir, mountpoint }: Options,
+) -> anyhow::Result<()> {
+    match mountpoint {
+        Some(mountpoint) => {
+            client().umount(&mountpoint).await.with_context(|| format!("could not unmount {mountpoint}"))
+        }
+        None => host::umount(&dir.unwrap_or_default(), &work_dir).await,
+    }
 }

@@ -1,14 +1,15 @@
-//! `nydusctl cache ls`: both caches by image and source.
+//! `nydusctl cache ls`: both caches by image, model, package and file.
 
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
+use nydus_registry::control::collections::Item;
 use nydus_registry::space::{Limits, Size};
 use serde::Serialize;
 use serde_json::json;
 
 use super::Outcome;
-use super::survey::{Cache, Kind, Survey};
+use super::survey::{Cache, Image, Kind, Survey};
 use super::terminal::{count, table};
 
 /// The table has so many blobs of no image, the largest ones.
@@ -38,13 +39,44 @@ impl Cached {
 }
 
 pub(super) fn run(survey: &Survey) -> Outcome {
-    list(survey, UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+    list(survey, now())
+}
+
+pub(super) fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// Says why an item stays, and for how long.
+pub(super) fn kept(item: &Item, now: u64) -> String {
+    let why = [(item.pinned, "pinned"), (item.replica, "replica")]
+        .into_iter()
+        .filter(|(is, _)| *is)
+        .map(|(_, why)| why.to_owned());
+    let words: Vec<String> =
+        why.chain(item.expires.map(|end| format!("{} left", span(end.saturating_sub(now))))).collect();
+    if words.is_empty() { "-".into() } else { words.join(", ") }
+}
+
+/// Names the containers of the images that were made from a peer's false sums.
+fn refuted(survey: &Survey) -> Option<String> {
+    let images =
+        survey.images.iter().filter(|image| survey.items.iter().any(|item| !item.refuted.is_disjoint(&image.blobs)));
+    let describe = |image: &Image| format!("{}, with the containers {:?}", image.title(), image.snapshots);
+    let images: Vec<String> = images.map(describe).collect();
+    (!images.is_empty()).then(|| {
+        format!(
+            "a peer has signed false sums; stop the containers of these images, and remove the images: {}",
+            images.join("; ")
+        )
+    })
 }
 
 fn list(survey: &Survey, now: u64) -> Outcome {
     let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
     let owned: BTreeSet<&String> =
         survey.images.iter().map(|image| &image.blobs).chain(survey.sources.values()).flatten().collect();
+    let named: BTreeSet<&String> = survey.items.iter().flat_map(|item| &item.blobs).collect();
+    let owned = &owned | &named;
     let mut others: Vec<_> = all.difference(&owned).map(|id| (*id, Cached::of(survey, [*id]))).collect();
     others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
     let total = Cached::of(survey, all.iter().copied());
@@ -81,7 +113,11 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     let mut sources = Vec::new();
     for (name, blobs) in &survey.sources {
         let cached = Cached::of(survey, blobs);
-        rows.push(blobs_row(&format!("source {name} ({})", count(blobs.len() as u64, "file")), &cached));
+        let unnamed: Vec<&String> = blobs.iter().filter(|blob| !named.contains(blob)).collect();
+        if !unnamed.is_empty() {
+            let name = format!("source {name} ({})", count(unnamed.len() as u64, "file"));
+            rows.push(blobs_row(&name, &Cached::of(survey, unnamed)));
+        }
         sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
     }
     let owner = if survey.hidden_images { "no known image" } else { "no image" };
@@ -97,16 +133,32 @@ fn list(survey: &Survey, now: u64) -> Outcome {
 
     let mut caches = vec![["CACHE", "USED", "QUOTA", "KEEP FREE", "MIN FREE", "DISK FREE", "PATH"].map(String::from)];
     caches.extend(survey.caches.iter().map(cache_row));
+    let mut item_rows = vec![["URL", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "KEPT"].map(String::from)];
+    let mut items = Vec::new();
+    for item in &survey.items {
+        let Cached { nydusd, mirror, last_read } = Cached::of(survey, &item.blobs);
+        let read = last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+        item_rows.push([item.url.clone(), bytes(Some(item.size)), bytes(nydusd), bytes(mirror), read, kept(item, now)]);
+        let mut json = json!(item);
+        (json["nydusd"], json["mirror"], json["last_read"]) = (json!(nydusd), json!(mirror), json!(last_read));
+        items.push(json);
+    }
+    let item_table = if items.is_empty() { String::new() } else { table(&item_rows, 1..5) + "\n\n" };
     let blob = |(id, Cached { nydusd, mirror, last_read }): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});
     let cache = |Cache { kind, path, used, limits, disk, .. }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
     let json = json!({
         "images": images,
+        "items": items,
         "sources": sources,
         "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
         "total": total,
         "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
     });
-    Outcome { text: format!("{}\n\n{}", table(&rows, 2..), table(&caches, 1..6)), json, failure: None }
+    Outcome {
+        text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
+        json,
+        failure: refuted(survey),
+    }
 }
 
 fn cache_row(Cache { kind, path, limits, disk, used, .. }: &Cache) -> [String; 7] {
@@ -130,11 +182,15 @@ fn bytes(bytes: Option<u64>) -> String {
 }
 
 fn ago(seconds: u64) -> String {
+    span(seconds) + " ago"
+}
+
+fn span(seconds: u64) -> String {
     match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7200 => format!("{} min ago", seconds / 60),
-        7200..172_800 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 const SYSTEM_SOCKET: &str = "/run/containerd-nydus/system.sock";
-const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
+pub(crate) const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 
@@ -62,7 +62,7 @@ impl Places {
         let mirror = match mirror_dir {
             Some(dir) => Some(dir),
             None if no_mirror || (sock.is_some() && mirror_config.is_none()) => None,
-            None => Some(path(&load(mirror_config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into())),
+            None => Some(self::mirror_dir(mirror_config)?),
         };
         let daemons = match (sock, root, snapshotter_config) {
             (Some(sock), None, None) => Daemons::Single(sock),
@@ -83,6 +83,11 @@ impl Places {
         };
         Ok(Self { daemons, mirror })
     }
+}
+
+/// Returns the `data_dir` in the mirror's configuration.
+pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
+    Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into()))
 }
 
 /// Reads the file `named`, or else the `standard` one if that exists.

@@ -43,7 +43,13 @@ struct Progress<'a> {
 }
 
 pub(super) async fn run(survey: &Survey, goal: &Goal) -> Outcome {
-    let start = |cache| Progress { survey, cache, freed: 0, kept: BTreeMap::new(), errors: BTreeSet::new() };
+    run_after(survey, goal, 0).await
+}
+
+/// The mirror has freed `by_mirror` bytes since the survey.
+pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> Outcome {
+    let freed = |cache: &Cache| if cache.kind == Kind::Mirror { by_mirror } else { 0 };
+    let start = |cache| Progress { survey, cache, freed: freed(cache), kept: BTreeMap::new(), errors: BTreeSet::new() };
     let mut all: Vec<Progress<'_>> = survey.caches.iter().map(start).collect();
     let in_use = survey.images.iter().filter(|image| image.is_in_use()).flat_map(|image| &image.blobs).collect();
     let (blobs, shared) = match goal {
@@ -111,9 +117,11 @@ impl Progress<'_> {
     async fn prune(&mut self, scope: Scope<'_>, to: u64) {
         let cache = self.cache;
         let mut blobs: Vec<String> = cache.blobs.keys().cloned().collect();
+        let is_kept =
+            |id: &String| self.survey.items.iter().any(|item| (item.pinned || item.replica) && item.blobs.contains(id));
         blobs.retain(|id| match scope {
             Scope::Blobs(blobs) => blobs.contains(id),
-            Scope::Unused(in_use) => !in_use.contains(id),
+            Scope::Unused(in_use) => !in_use.contains(id) && !is_kept(id),
             Scope::All => true,
         });
         blobs.sort_by_key(|id| cache.blobs[id].last_read);

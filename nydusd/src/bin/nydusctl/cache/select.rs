@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
+use nydus_registry::control::collections::Item;
 use nydus_registry::registry::Reference;
 
 use super::survey::{Image, Survey};
@@ -40,6 +41,9 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
         let images = found.iter().map(|image| image.id.clone()).collect();
         return Ok(Selection { images, blobs: first.blobs.clone() });
     }
+    if let Some(item) = item(survey, typed)? {
+        return Ok(Selection { images: Vec::new(), blobs: item.blobs.clone() });
+    }
     let blobs: BTreeSet<String> =
         survey.caches.iter().flat_map(|cache| cache.blobs.keys()).filter(|id| is_digest(id)).cloned().collect();
     match blobs.len() {
@@ -54,6 +58,17 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
             bail!("no image {typed:?}; there are: {}", list(titles.into_iter()))
         }
     }
+}
+
+/// Finds a model, package, file or put by its URL, or by the end of that without the revision.
+pub(super) fn item<'a>(survey: &'a Survey, typed: &str) -> anyhow::Result<Option<&'a Item>> {
+    let names = |item: &'a Item| item.aliases.iter().chain([&item.url]);
+    let is_named = |url: &String| url == typed || abbreviates(typed, url) || url.split('@').next() == Some(typed);
+    let found: Vec<&Item> = survey.items.iter().filter(|item| names(item).any(is_named)).collect();
+    if found.len() > 1 {
+        bail!("{typed:?} is ambiguous; use one of these URLs: {}", list(found.iter().map(|item| item.url.clone())));
+    }
+    Ok(found.first().copied())
 }
 
 /// Whether `typed` is `name` without its first components, its tag or its digest.

@@ -28,6 +28,7 @@ pub(super) struct Survey {
     pub(super) caches: Vec<Cache>,
     /// The blobs that are files of each of the mirror's sources.
     pub(super) sources: BTreeMap<String, BTreeSet<String>>,
+    pub(super) items: Vec<control::collections::Item>,
     pub(super) notes: Vec<Note>,
     /// The number of programs that answered.
     pub(super) answered: usize,
@@ -338,8 +339,8 @@ impl Survey {
     async fn ask_mirror(&mut self, dir: &Path) {
         let (client, at) = (Client::new(dir.join(control::SOCKET)), dir.display());
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(control::Cache { path, limits, disk, used, blobs, sources }) => {
-                self.sources = sources;
+            Ok(control::Cache { path, limits, disk, used, blobs, sources, items }) => {
+                (self.sources, self.items) = (sources, items);
                 let report = |blob: control::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
                 let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
                 let servers = vec![Server { client: client.with_timeout(Duration::MAX), blobs: BTreeSet::new() }];

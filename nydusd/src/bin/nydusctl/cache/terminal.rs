@@ -15,12 +15,12 @@ fn replace(text: &str, escape: impl Fn(char) -> String) -> String {
 }
 
 /// Escapes the characters that a terminal would interpret.
-pub(super) fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     replace(text, |c| c.escape_default().to_string())
 }
 
 /// JSON itself requires escapes only below U+0020.
-pub(super) fn json(value: &Value) -> String {
+pub(crate) fn json(value: &Value) -> String {
     replace(&value.to_string(), |c| format!("\\u{:04x}", u32::from(c)))
 }
 
@@ -42,12 +42,12 @@ pub(super) fn table<const N: usize>(rows: &[[String; N]], right: impl std::ops::
 }
 
 /// Returns the number and the noun in its right form.
-pub(super) fn count(number: u64, noun: &str) -> String {
+pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Prints escaped text. A closed pipe is no error.
-pub(super) fn output(text: &str) -> anyhow::Result<()> {
+pub(crate) fn output(text: &str) -> anyhow::Result<()> {
     match writeln!(io::stdout(), "{text}") {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => Ok(written?),
@@ -55,7 +55,7 @@ pub(super) fn output(text: &str) -> anyhow::Result<()> {
 }
 
 /// Prints a line on standard error.
-pub(super) fn note(text: &str) {
+pub(crate) fn note(text: &str) {
     // There is nowhere else to report a failure.
     let _ = writeln!(io::stderr(), "{}", escape(text));
 }

@@ -1,0 +1,73 @@
+//! `nydusctl cache pin`, `unpin` and `rm`.
+
+use anyhow::{Context as _, bail};
+use nydus_registry::control::collections::{Item, Named, Pin, Released};
+use nydus_registry::space::Size;
+use serde_json::json;
+
+use super::prune::{self, Goal};
+use super::select::{self, Selection};
+use super::survey::Survey;
+use super::terminal::escape;
+use super::{Outcome, ls};
+use crate::mirror::{Login, Mirror};
+
+/// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is not here.
+fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
+    if typed.contains("://") {
+        return Ok(typed.to_owned());
+    }
+    if let Some(image) = select::select(survey, typed)
+        .ok()
+        .and_then(|found| survey.images.iter().find(|image| found.images.contains(&image.id)))
+    {
+        // Its tag may have moved.
+        let name = image.names.iter().find(|name| name.contains('@')).or(image.names.first());
+        return Ok(format!("oci://{}", name.with_context(|| format!("{} has no name; give its URL", image.title()))?));
+    }
+    Ok(select::item(survey, typed)?.map_or_else(|| format!("oci://{typed}"), |item| item.url.clone()))
+}
+
+pub(super) async fn pin(
+    survey: &Survey,
+    mirror: Mirror,
+    typed: &str,
+    expires: Option<u64>,
+    login: &Login,
+) -> anyhow::Result<Outcome> {
+    let url = url_of(survey, typed)?;
+    let item: Item =
+        mirror.with(login.credential(&url)?).follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+    let text = escape(&format!("{}: {}, {}", item.url, Size(item.size), ls::kept(&item, ls::now())));
+    Ok(Outcome { text, json: json!(item), failure: None })
+}
+
+pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyhow::Result<Outcome> {
+    let released: Released = mirror.call("/cache/unpin", &Named { url: url_of(survey, typed)? }).await?;
+    let lines: Vec<String> = released.urls.iter().map(|url| escape(&format!("unpinned {url}"))).collect();
+    Ok(Outcome { text: lines.join("\n"), json: json!(released), failure: None })
+}
+
+/// The mirror releases it and drops its own copy; then nydusd's goes as in `prune`.
+pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
+    let (selection, url) = (select::select(survey, typed), url_of(survey, typed)?);
+    let released = match mirror {
+        Some(mirror) => mirror.call::<Released>("/cache/rm", &Named { url }).await.map_err(anyhow::Error::from),
+        None => Err(anyhow::anyhow!("there is no mirror")),
+    };
+    let (selection, released) = match (selection, released) {
+        (Ok(selection), Err(_)) if !selection.images.is_empty() || !typed.contains("://") => {
+            (selection, Released::default())
+        }
+        (Err(unknown), Err(_)) if !typed.contains("://") => return Err(unknown),
+        (_, Err(error)) => bail!(error),
+        (selection, Ok(released)) => {
+            (selection.unwrap_or(Selection { images: Vec::new(), blobs: Default::default() }), released)
+        }
+    };
+    let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
+    outcome.text =
+        released.urls.iter().map(|url| escape(&format!("removed {url}")) + "\n").collect::<String>() + &outcome.text;
+    outcome.json["removed"] = json!(released.urls);
+    Ok(outcome)
+}

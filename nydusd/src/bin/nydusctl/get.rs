@@ -1,0 +1,216 @@
+//! `nydusctl get`: downloads a file or a directory through the mirror.
+//!
+//! The mirror holds back the end of a whole file unless it matches its hash. A file that came in several responses is hashed here.
+
+mod staging;
+
+use std::cell::Cell;
+use std::fs::{self, OpenOptions};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_rafs::{Digest, Sha256};
+use nydus_registry::control::collections::{File, Listing, Named, Status, check_paths};
+use nydus_registry::space::Size;
+use serde_json::json;
+
+use crate::cache::terminal::{self, count, escape};
+use crate::mirror::{self, Login, Mirror, Place, Retries};
+use crate::progress::{Meter, percent, speed};
+use staging::Staging;
+
+/// Files that are downloaded at once.
+const CONCURRENCY: usize = 8;
+/// Downloads of a file whose hash is wrong.
+const TRIES: u32 = 3;
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    url: String,
+    /// The new file or directory; with a slash at its end, the directory to make it in [default: the last name in URL]
+    #[arg(short, long, value_name = "PATH")]
+    output: Option<PathBuf>,
+    /// Fail unless the file has this hash
+    #[arg(long, value_name = "sha256:HEX", value_parser = digest)]
+    digest: Option<Digest>,
+    #[command(flatten)]
+    login: Login,
+    #[command(flatten)]
+    place: Place,
+}
+
+fn digest(text: &str) -> Result<Digest, &'static str> {
+    let text = text.to_ascii_lowercase();
+    text.strip_prefix("sha256:").unwrap_or(&text).parse().map_err(|_| "give sha256: and 64 hex digits")
+}
+
+struct Download<'a> {
+    mirror: &'a Mirror,
+    /// That of the listing, with the signature of the user's.
+    url: String,
+    staging: &'a Staging,
+    /// Bytes in the files, and those of them that this run has received.
+    present: Cell<u64>,
+    received: Cell<u64>,
+}
+
+pub(super) async fn run(Options { url, output, digest, login, place }: Options, raw: bool) -> anyhow::Result<()> {
+    let (mirror, begun) = (place.mirror()?.with(login.credential(&url)?), Instant::now());
+    let listing: Listing = mirror.call("/files/list", &Named { url: url.clone() }).await?;
+    check_paths(listing.files.iter().map(|file| &*file.path))
+        .and(check_paths([&*listing.name]))
+        .map_err(anyhow::Error::msg)?;
+    let stated = listing.files.first().and_then(|file| file.sha256.clone());
+    let mismatch =
+        |found: &str, wanted: Digest| format!("{} has sha256:{found}, and --digest is sha256:{wanted}", listing.url);
+    if let Some(wanted) = digest {
+        ensure!(
+            listing.is_file,
+            "{} is a directory, and --digest is the hash of one file; name a commit or digest in the URL",
+            listing.url
+        );
+        stated.iter().try_for_each(|stated| {
+            if *stated == wanted.to_string() { Ok(()) } else { bail!(mismatch(stated, wanted)) }
+        })?;
+    }
+    let staging = Staging::open(output, &listing)?;
+    let query = url.split_once('?').filter(|_| listing.url.starts_with("http")).map(|(_, query)| format!("?{query}"));
+    let present = listing
+        .files
+        .iter()
+        .filter_map(|file| Some(fs::metadata(staging.path(&file.path)).ok()?.len().min(file.size)))
+        .sum::<u64>();
+    let url = listing.url.clone() + &query.unwrap_or_default();
+    let download = Download { mirror: &mirror, url, staging: &staging, present: present.into(), received: 0.into() };
+    let (total, before) =
+        (listing.files.iter().map(|file| file.size).sum(), download.status().await.unwrap_or_default());
+    let files = futures::stream::iter(&listing.files).map(Ok).try_for_each_concurrent(CONCURRENCY, async |file| {
+        download.file(file).await.with_context(|| format!("could not get {:?}", file.path))
+    });
+    let fetched = tokio::select! {
+        fetched = files => fetched,
+        never = download.show(total, before) => match never {},
+    };
+    if fetched.is_err() && download.present.get() == 0 {
+        staging.discard()?;
+    }
+    fetched?;
+    if let (Some(wanted), None) = (digest, stated) {
+        let found = sha256(&staging.path(&listing.files[0].path))?;
+        if found != wanted {
+            staging.discard()?;
+            bail!(mismatch(&found.to_string(), wanted));
+        }
+    }
+    let (from_peers, received, files) =
+        (download.share(before).await, download.received.get(), listing.files.len() as u64);
+    let (target, took) = (staging.finish(&listing)?, begun.elapsed());
+    terminal::output(&if raw {
+        terminal::json(&json!({
+            "url": listing.url, "path": target.to_string_lossy(), "files": files, "size": total, "received": received,
+            "seconds": took.as_secs_f64(), "percent_from_peers": from_peers,
+        }))
+    } else {
+        let resumed = if present > 0 { format!(", resumed at {}", Size(present)) } else { String::new() };
+        let peers = from_peers.map(|share| format!(", {share} % from peers")).unwrap_or_default();
+        let (path, speed) = (escape(&target.to_string_lossy()), speed(received, took));
+        format!(
+            "{path}: {}, {} in {:.1} s{resumed}, {speed}{peers}",
+            count(files, "file"),
+            Size(total),
+            took.as_secs_f64()
+        )
+    })
+}
+
+impl Download<'_> {
+    /// None while the mirror does not answer, which the download reports.
+    async fn status(&self) -> Option<Status> {
+        self.mirror.call("/files/status", &Named { url: self.url.clone() }).await.ok()
+    }
+
+    /// Returns the percentage that peers have sent since `before`; the rest is from the origin, or was cached.
+    async fn share(&self, before: Status) -> Option<u64> {
+        let now = self.status().await?;
+        let from_peers = now.from_peers.saturating_sub(before.from_peers);
+        Some(percent(from_peers, from_peers + now.from_origin.saturating_sub(before.from_origin) + before.cached))
+    }
+
+    async fn show(&self, total: u64, before: Status) -> std::convert::Infallible {
+        let mut meter = Meter::new("got");
+        loop {
+            let share = if meter.is_due() { self.share(before).await } else { None };
+            meter.show(self.present.get(), total, share);
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    async fn file(&self, file: &File) -> anyhow::Result<()> {
+        let path = self.staging.path(&file.path);
+        if file.path.ends_with('/') {
+            return Ok(fs::create_dir_all(path)?);
+        }
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut out = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(if file.executable { 0o777 } else { 0o666 })
+            .open(&path)?;
+        let (mut retries, mut tries, mut starts_over) = (Retries::new(), 1..TRIES, false);
+        loop {
+            let mut from = out.metadata()?.len();
+            if std::mem::take(&mut starts_over) || file.from_start || from > file.size {
+                self.present.set(self.present.get().saturating_sub(from.min(file.size)));
+                (from, ()) = (0, out.set_len(0)?);
+            }
+            if let Err(error) = self.append(file, from, &mut out).await {
+                retries.after(error, out.metadata()?.len()).await?;
+                continue;
+            }
+            match file.sha256.as_ref().filter(|_| from > 0) {
+                Some(stated) if sha256(&path)?.to_string() != *stated => {
+                    ensure!(tries.next().is_some(), "its bytes do not match sha256:{stated}; see the log of nydus-p2p");
+                    starts_over = true;
+                }
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    async fn append(&self, file: &File, from: u64, out: &mut fs::File) -> anyhow::Result<()> {
+        if from == file.size {
+            return Ok(());
+        }
+        let response = self.mirror.get("/files/content", &[("url", &self.url), ("object", &file.object)], from).await?;
+        let mut body = response.into_body();
+        while let Some(bytes) = mirror::next(&mut body).await? {
+            out.write_all(&bytes)
+                .with_context(|| format!("could not write beside {}", self.staging.target.display()))?;
+            [&self.present, &self.received]
+                .iter()
+                .for_each(|bytes_so_far| bytes_so_far.set(bytes_so_far.get() + bytes.len() as u64));
+        }
+        ensure!(out.metadata()?.len() == file.size, "the mirror has sent another length than {} bytes", file.size);
+        Ok(())
+    }
+}
+
+fn sha256(path: &Path) -> anyhow::Result<Digest> {
+    hash(path, |_| {}).with_context(|| format!("could not read {}", path.display()))
+}
+
+/// Returns the sha256 of a file. `read` gets the length of each part.
+pub(super) fn hash(path: &Path, mut read: impl FnMut(u64)) -> std::io::Result<Digest> {
+    let (mut file, mut hash, mut buffer) =
+        (nydus_registry::input::open(path)?.0, Sha256::default(), vec![0; 256 << 10]);
+    while let length @ 1.. = file.read(&mut buffer)? {
+        hash.update(&buffer[..length]);
+        read(length as u64);
+    }
+    Ok(hash.finish())
+}

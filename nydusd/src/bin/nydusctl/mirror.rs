@@ -1,0 +1,278 @@
+//! A client of the mirror's control socket for collections, whose bodies are streams.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
+use hyper::http::request::Builder;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use nydus_registry::control::SOCKET;
+use nydus_registry::control::collections::Line;
+use nydus_registry::registry::Reference;
+use nydus_registry::{Credential, input};
+use nydusd::api::address::Address;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixStream;
+
+use crate::cache::places;
+use crate::progress::Meter;
+
+/// Bytes of a JSON response.
+const MAX_RESPONSE: usize = 256 << 20;
+/// Longer than the mirror waits for any source.
+const SILENCE: Duration = Duration::from_secs(600);
+/// How long a request that fails for a passing reason is repeated without progress: the mirror may be restarting.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+pub(super) const URLS: &str = "\
+URL is hf://ORG/MODEL[@REVISION][--WORD][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
+Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the weight files with WORD in their path.
+
+Without --credential-file, hf:// uses HF_TOKEN, s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and oci:// Docker's config.json.";
+
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Places")]
+pub(super) struct Place {
+    /// Configuration of nydus-p2p [default: /etc/nydus/nydus-p2p.toml]
+    #[arg(long, value_name = "FILE")]
+    mirror_config: Option<PathBuf>,
+    /// Data directory of nydus-p2p [default: `data_dir` in its configuration]
+    #[arg(long, value_name = "DIR")]
+    mirror_dir: Option<PathBuf>,
+}
+
+impl Place {
+    pub(super) fn mirror(self) -> anyhow::Result<Mirror> {
+        Ok(Mirror::at(&self.mirror_dir.map_or_else(|| places::mirror_dir(self.mirror_config), Ok)?))
+    }
+}
+
+#[derive(Debug, Default, Args)]
+pub(super) struct Login {
+    /// File with TOKEN or USER:PASSWORD, for this call alone
+    #[arg(long, value_name = "FILE")]
+    credential_file: Option<PathBuf>,
+}
+
+impl Login {
+    pub(super) fn credential(&self, url: &str) -> anyhow::Result<Credential> {
+        let variable =
+            |name| std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+        if let Some(file) = &self.credential_file {
+            let text = input::read_text(file, input::MAX_CONFIG)
+                .with_context(|| format!("could not read {}", file.display()))?;
+            return match text.lines().next().unwrap_or_default().trim() {
+                line if line.is_empty() || line.contains(char::is_control) => {
+                    bail!("the first line of {} is not TOKEN or USER:PASSWORD", file.display())
+                }
+                line => Ok(line.split_once(':').map_or_else(
+                    || Credential::Bearer(line.to_owned()),
+                    |(user, password)| Credential::Basic { user: user.into(), password: password.into() },
+                )),
+            };
+        }
+        Ok(match url.split_once("://").unwrap_or_default() {
+            ("hf", _) => variable("HF_TOKEN").map(Credential::Bearer),
+            ("s3", _) if variable("AWS_SESSION_TOKEN").is_none() => {
+                let key = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
+                key.map(|(user, password)| Credential::Basic { user, password })
+            }
+            ("oci", name) => name
+                .parse::<Reference>()
+                .ok()
+                .map(|name| Credential::from_docker_config(name.registry()))
+                .transpose()?,
+            _ => None,
+        }
+        .unwrap_or_default())
+    }
+}
+
+/// Takes a name without a scheme for that of an image.
+pub(super) fn url_of(name: &str) -> Result<String, std::convert::Infallible> {
+    Ok(if name.contains("://") { name.to_owned() } else { format!("oci://{name}") })
+}
+
+/// Reads a duration such as `90m` or `1d12h`, and returns its end in seconds since 1970.
+pub(super) fn end_of(ttl: &str) -> Result<u64, String> {
+    let seconds = |part: &str| {
+        let (number, unit) = part.split_at_checked(part.len() - 1)?;
+        let unit = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400), ("w", 604_800)]
+            .into_iter()
+            .find(|(name, _)| *name == unit)?
+            .1;
+        Some(u64::from(number.trim().parse::<u32>().ok()?) * unit)
+    };
+    let total: Option<u64> = ttl.trim().split_inclusive(char::is_alphabetic).map(seconds).sum();
+    let total = total.filter(|total| *total > 0).ok_or("give a time such as 90s, 30m, 24h or 7d")?;
+    Ok(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() + total)
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("cannot reach the mirror at {}: {source}; is nydus-p2p running (see --mirror-dir), and are you root?", socket.display())]
+    Connect { socket: PathBuf, source: io::Error },
+    #[error("the mirror's response broke off ({0}); see the log of nydus-p2p")]
+    Broken(String),
+    #[error("{text}")]
+    Refused { status: StatusCode, text: String },
+}
+
+fn broken(error: impl ToString) -> Failure {
+    Failure::Broken(error.to_string())
+}
+
+/// Decides whether to try again.
+pub(super) struct Retries {
+    /// The most bytes that were done, and since when nothing more was.
+    best: (u64, Option<Instant>),
+}
+
+impl Retries {
+    pub(super) fn new() -> Self {
+        Self { best: (0, None) }
+    }
+
+    /// Pauses if an attempt that has reached `done` bytes is to be repeated, and else returns its error.
+    pub(super) async fn after(&mut self, error: anyhow::Error, done: u64) -> anyhow::Result<()> {
+        if done > self.best.0 {
+            self.best = (done, None);
+        }
+        let is_passing = error.downcast_ref::<Failure>().is_some_and(|failure| match failure {
+            Failure::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
+            Failure::Connect { .. } | Failure::Broken(_) => true,
+        });
+        if !is_passing || self.best.1.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Mirror {
+    socket: PathBuf,
+    credential: Credential,
+}
+
+impl Mirror {
+    pub(super) fn at(data_dir: &std::path::Path) -> Self {
+        Self { socket: data_dir.join(SOCKET), credential: Credential::Anonymous }
+    }
+
+    pub(super) fn with(self, credential: Credential) -> Self {
+        Self { credential, ..self }
+    }
+
+    /// Returns a successful response.
+    pub(super) async fn send(&self, mut request: Builder, body: Body) -> Result<Response<Incoming>, Failure> {
+        let unreachable = |source| Failure::Connect { socket: self.socket.clone(), source };
+        let stream =
+            UnixStream::connect(Address::of(&self.socket).map_err(unreachable)?.path()).await.map_err(unreachable)?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        // Its errors are those of the request and the body.
+        tokio::spawn(connection);
+        let authorization = if let Credential::Bearer(token) = &self.credential {
+            Some(format!("Bearer {token}"))
+        } else {
+            self.credential.basic_header()
+        };
+        if let Some(authorization) = authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.header("host", "localhost").body(body);
+        let request = request.map_err(|error| Failure::Refused {
+            status: StatusCode::BAD_REQUEST,
+            text: format!("malformed request: {error}"),
+        })?;
+        let response = sender.send_request(request).await.map_err(broken)?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let body = whole(response).await?;
+        let text = match serde_json::from_slice::<Line<()>>(&body) {
+            Ok(Line::Error(text)) => text,
+            _ if status == StatusCode::NOT_FOUND => "the mirror is of an older release; upgrade nydus-p2p".into(),
+            _ => format!("the mirror returned {status}: {}", String::from_utf8_lossy(&body)),
+        };
+        Err(Failure::Refused { status, text })
+    }
+
+    pub(super) async fn get(
+        &self,
+        path: &str,
+        query: &[(&str, &str)],
+        from: u64,
+    ) -> Result<Response<Incoming>, Failure> {
+        let request = Request::get(nydusd::api::client::with_query(path, query));
+        self.send(if from > 0 { request.header("range", format!("bytes={from}-")) } else { request }, Body::default())
+            .await
+    }
+
+    async fn post(&self, path: &str, request: &impl Serialize) -> Result<Response<Incoming>, Failure> {
+        let body = Full::from(serde_json::to_vec(request).map_err(broken)?).map_err(|never| match never {});
+        self.send(Request::builder().method(Method::POST).uri(path), body.boxed_unsync()).await
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, Failure> {
+        serde_json::from_slice(&whole(self.post(path, request).await?).await?).map_err(broken)
+    }
+
+    /// Makes a long request, and shows its progress.
+    pub(super) async fn follow<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        request: &impl Serialize,
+        verb: &'static str,
+    ) -> Result<T, Failure> {
+        let (mut body, mut buffer, mut meter) =
+            (self.post(path, request).await?.into_body(), Vec::new(), Meter::new(verb));
+        loop {
+            while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                match serde_json::from_slice(buffer.drain(..=end).as_slice()).map_err(broken)? {
+                    Line::Progress { done, total } => meter.show(done, total, None),
+                    Line::Result(result) => return Ok(result),
+                    Line::Error(text) => return Err(Failure::Refused { status: StatusCode::OK, text }),
+                }
+            }
+            buffer.extend_from_slice(&next(&mut body).await?.ok_or_else(|| broken("no result"))?);
+        }
+    }
+}
+
+/// Returns the next bytes of a body, or none at its end.
+pub(super) async fn next(body: &mut Incoming) -> Result<Option<Bytes>, Failure> {
+    let frame = tokio::time::timeout(SILENCE, body.frame()).await.map_err(broken)?.transpose().map_err(broken)?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
+async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure> {
+    Ok(Limited::new(response.into_body(), MAX_RESPONSE).collect().await.map_err(broken)?.to_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_have_units() {
+        let left = |ttl| end_of(ttl).ok().map(|end| (end - UNIX_EPOCH.elapsed().unwrap().as_secs() + 30) / 60);
+        assert_eq!(["120s", "1d 12h", "2w"].map(left), [Some(2), Some(36 * 60), Some(14 * 24 * 60)]);
+        assert_eq!(["", "24", "0s", "h", "1é", "-1h", "1.5h"].map(left), [None; 7]);
+    }
+}

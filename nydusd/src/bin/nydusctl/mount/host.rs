@@ -1,0 +1,229 @@
+//! Mounts for programs outside containers. Each has a nydusd with a holder, which outlives this command and ends with the mount.
+//!
+//! ```text
+//!     WORK_DIR/mount-XXXXXX/     mountpoint, image.boot, nydusd.json, api.sock, nydusd.log, cache/
+//! ```
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use nix::errno::Errno;
+use nydus_registry::control::collections::Image;
+use nydus_registry::registry::Reference;
+use nydus_registry::{BackendKind, Credential, input, private};
+use nydusd::api::Client;
+use nydusd::config::Template;
+use nydusd::failover::{self, HolderClient};
+use serde_json::json;
+
+use crate::cache::places::TEMPLATE;
+use crate::cache::terminal;
+use crate::mirror::{self, Mirror};
+
+pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The work directory, locked.
+struct WorkDir {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl WorkDir {
+    async fn open(path: &Path) -> anyhow::Result<Self> {
+        let open = || {
+            let (path, lock) =
+                private::create_dir(path).and_then(|()| Ok((path.canonicalize()?, File::open(path)?)))?;
+            lock.lock().map(|()| Self { path, _lock: lock })
+        };
+        let work_dir =
+            open().with_context(|| format!("could not use {} (--work-dir); are you root?", path.display()))?;
+        // Those of an earlier boot, and of mounts that umount(8) has ended.
+        for state in work_dir.states()? {
+            if !is_served(&state).await
+                && !mountpoint_of(&state).is_some_and(|dir| nydusd::crashed::is_mountpoint(&dir))
+            {
+                remove(&state)?;
+            }
+        }
+        Ok(work_dir)
+    }
+
+    fn states(&self) -> anyhow::Result<Vec<PathBuf>> {
+        let entries = fs::read_dir(&self.path)?.collect::<Result<Vec<_>, _>>()?;
+        Ok(entries
+            .iter()
+            .filter(|entry| entry.file_name().as_bytes().starts_with(b"mount-"))
+            .map(fs::DirEntry::path)
+            .collect())
+    }
+}
+
+fn mountpoint_of(state: &Path) -> Option<PathBuf> {
+    fs::read_link(state.join("mountpoint")).ok()
+}
+
+async fn is_served(state: &Path) -> bool {
+    let socket = state.join("api.sock");
+    HolderClient::of(&socket).status().is_ok()
+        || !Client::new(socket).info().await.is_err_and(|error| error.is_unreachable())
+}
+
+fn remove(state: &Path) -> anyhow::Result<()> {
+    fs::remove_dir_all(state).with_context(|| format!("could not remove {}", state.display()))
+}
+
+/// Resolves a path without entering it: the mount of a dead nydusd fails every access.
+fn resolve(dir: &Path) -> anyhow::Result<PathBuf> {
+    let dir = std::path::absolute(dir)?;
+    let in_parent = || Some(dir.parent()?.canonicalize().ok()?.join(dir.file_name()?));
+    Ok(in_parent().filter(|dir| nydusd::crashed::is_mountpoint(dir)).or_else(|| dir.canonicalize().ok()).unwrap_or(dir))
+}
+
+pub(super) async fn mount(
+    mirror: Mirror,
+    credential: Credential,
+    url: String,
+    dir: &Path,
+    template: Option<PathBuf>,
+    work_dir: &Path,
+) -> anyhow::Result<Image> {
+    let (dir, mirror) = (resolve(dir)?, mirror.with(credential.clone()));
+    let require_free = || match nydusd::crashed::is_mountpoint(&dir) {
+        true => bail!(
+            "something is mounted at {0} already; `nydusctl umount {0}`, or name another directory",
+            dir.display()
+        ),
+        false => Ok(()),
+    };
+    require_free()?;
+    ensure!(dir.is_dir() || !dir.exists(), "{} is not a directory", dir.display());
+    let template = load(template)?;
+    let image = crate::image::make(&mirror, url).await?;
+    let bootstrap = bootstrap(&mirror, &image)
+        .await
+        .with_context(|| format!("could not read the bootstrap of {}", image.reference))?;
+    fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
+    let work_dir = WorkDir::open(work_dir).await?;
+    require_free()?;
+    let state = tempfile::Builder::new()
+        .prefix("mount-")
+        .permissions(private::directory_permissions())
+        .tempdir_in(&work_dir.path)?;
+    let write = || {
+        std::os::unix::fs::symlink(resolve(&dir)?, state.path().join("mountpoint"))?;
+        private::write(&state.path().join("image.boot"), bootstrap)?;
+        private::create_dir(&state.path().join("cache"))?;
+        anyhow::Ok(private::write(
+            &state.path().join("nydusd.json"),
+            configure(template, &image, &credential, state.path())?,
+        )?)
+    };
+    write().with_context(|| format!("could not prepare {}", state.path().display()))?;
+    start(state.path(), &dir).await?;
+    drop(state.keep());
+    Ok(image)
+}
+
+/// Returns the named template, else the snapshotter's if that is for registries, else a plain one.
+fn load(named: Option<PathBuf>) -> anyhow::Result<Template> {
+    let is_for_registries = |template: &Template| template.backend_type() == Some(BackendKind::Registry);
+    let path = named.as_deref().unwrap_or(Path::new(TEMPLATE));
+    if named.is_some() || path.exists() {
+        let template = Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
+        if is_for_registries(&template) {
+            return Ok(template);
+        }
+        ensure!(named.is_none(), "{} needs a backend of the type `registry`", path.display());
+    }
+    let plain = json!({"device": {"backend": {"type": "registry", "config": {}}}, "enable_xattr": true, "fs_prefetch": {"enable": true}});
+    Ok(Template::parse(&plain.to_string())?)
+}
+
+fn configure(mut template: Template, image: &Image, credential: &Credential, state: &Path) -> anyhow::Result<String> {
+    let reference: Reference = image.reference.parse()?;
+    ["auth", "registry_token", "proxy"].iter().for_each(|key| template.remove_backend(key));
+    template.set_backend("host", reference.host());
+    template.set_backend("repo", reference.repository());
+    template.set_backend("mirrors", json!([{"host": format!("http://{}", image.mirror)}]));
+    match (credential, credential.basic_header()) {
+        (Credential::Bearer(token), _) => template.set_backend("registry_token", token.as_str()),
+        (_, Some(header)) => template.set_backend("auth", header.trim_start_matches("Basic ")),
+        _ => {}
+    }
+    template.set_work_dir(&state.join("cache"));
+    template.default_prefetch_all(false);
+    Ok(template.to_json())
+}
+
+async fn bootstrap(mirror: &Mirror, image: &Image) -> anyhow::Result<Vec<u8>> {
+    let response = mirror.get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0).await?;
+    let (mut body, mut layer, mut bootstrap) = (response.into_body(), Vec::new(), Vec::new());
+    while let Some(bytes) = mirror::next(&mut body).await? {
+        layer.extend_from_slice(&bytes);
+    }
+    for entry in tar::Archive::new(&layer[..]).entries()? {
+        let mut entry = entry?;
+        if entry.header().entry_type().is_file() && entry.path()?.ends_with("image/image.boot") {
+            return Ok(entry.read_to_end(&mut bootstrap).map(|_| bootstrap)?);
+        }
+    }
+    bail!("its layer has no image/image.boot")
+}
+
+async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
+    let beside = std::env::current_exe()?.with_file_name("nydusd");
+    let (program, log, socket) =
+        (if beside.exists() { beside } else { "nydusd".into() }, state.join("nydusd.log"), state.join("api.sock"));
+    let output = private::options().create(true).append(true).open(&log)?;
+    let mut command = Command::new(&program);
+    command.arg("fuse").arg("--mountpoint").arg(dir).arg("--apisock").arg(&socket);
+    command.arg("--bootstrap").arg(state.join("image.boot")).arg("--config").arg(state.join("nydusd.json"));
+    command.arg("--log-file").arg(&log).args(["--log-rotation-size", "10"]).env(failover::VARIABLE, failover::ON);
+    command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).current_dir("/").process_group(0);
+    let (mut child, begun) =
+        (command.spawn().with_context(|| format!("could not start {}", program.display()))?, Instant::now());
+    while Client::new(&socket).info().await.is_err() {
+        if begun.elapsed() > START_TIMEOUT {
+            child.kill()?;
+        }
+        if let Some(status) = child.try_wait()? {
+            let log = input::read_text(&log, input::MAX_STATE)?;
+            bail!("nydusd ended with {status}: {}", log.lines().next_back().unwrap_or_default());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
+    let (dir, work_dir) = (resolve(dir)?, WorkDir::open(work_dir).await?);
+    let state = work_dir.states()?.into_iter().find(|state| mountpoint_of(state).as_ref() == Some(&dir));
+    let state = state.with_context(|| format!("`nydusctl mount` has mounted nothing at {}", dir.display()))?;
+    match nix::mount::umount(&dir) {
+        Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+        Err(Errno::EBUSY) => bail!("{0} is in use; end the programs that `fuser -vm {0}` shows", dir.display()),
+        Err(error) => return Err(error).with_context(|| format!("could not unmount {}", dir.display())),
+    }
+    fs::remove_file(state.join("mountpoint"))
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    let begun = Instant::now();
+    while is_served(&state).await {
+        if begun.elapsed() > STOP_TIMEOUT {
+            terminal::note(
+                "Note: a container or another mount still has the files; nydusd ends with it, and the next mount frees its cache",
+            );
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    remove(&state)
+}

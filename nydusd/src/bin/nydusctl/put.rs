@@ -1,0 +1,162 @@
+//! `nydusctl put`: uploads a file or a directory to the mirror, which has other nodes hold it too.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+use hyper::{Request, StatusCode};
+use nydus_registry::control::collections::{File, Item, MAX_FILES, Put, Upload};
+use nydus_registry::input;
+use serde_json::json;
+
+use crate::cache::terminal;
+use crate::mirror::{self, Failure, Mirror, Place, Retries};
+use crate::progress::Meter;
+
+/// Files that are uploaded at once.
+const CONCURRENCY: usize = 4;
+/// Bytes of one read.
+const PART: u64 = 256 << 10;
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// A file or a directory; symbolic links are followed
+    path: PathBuf,
+    /// How long the cluster keeps it, such as 30m or 7d
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = |ttl: &str| mirror::end_of(ttl).map(|_| ttl.to_owned()))]
+    ttl: String,
+    /// Nodes that hold it, this one included
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16))]
+    replicas: u8,
+    #[command(flatten)]
+    place: Place,
+}
+
+pub(super) async fn run(Options { path, ttl, replicas, place }: Options, raw: bool) -> anyhow::Result<()> {
+    let (mirror, mut found) = (place.mirror()?, Vec::new());
+    let real = path.canonicalize().with_context(|| format!("could not read {}", path.display()))?;
+    let name = path.file_name().or(real.file_name()).and_then(|name| name.to_str()).unwrap_or("files").to_owned();
+    let is_file = !real.is_dir();
+    walk(&path, if is_file { name.clone() } else { String::new() }, &mut Vec::new(), &mut found)?;
+    let (total, mut done, mut meter) = (found.iter().map(|(file, _)| file.size).sum(), 0, Meter::new("hashed"));
+    for (file, path) in found.iter_mut().filter(|(file, _)| file.size > 0) {
+        let hashed = crate::get::hash(path, |bytes| {
+            done += bytes;
+            meter.show(done, total, None);
+        });
+        file.sha256 = Some(hashed.with_context(|| format!("could not read {}", path.display()))?.to_string());
+    }
+    drop(meter);
+    let by_hash =
+        found.iter().filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size)))).collect();
+    let (files, expires) =
+        (found.into_iter().map(|(file, _)| file).collect(), mirror::end_of(&ttl).map_err(anyhow::Error::msg)?);
+    let (put, mut retries, held) = (Put { name, is_file, files, expires, replicas }, Retries::new(), Cell::new(None));
+    let item = loop {
+        match attempt(&mirror, &put, &by_hash, &held).await {
+            Ok(item) => break item,
+            Err(error) => match (held.get(), error.downcast_ref()) {
+                (None, _) => return Err(error),
+                // The mirror has restarted between two requests.
+                (Some(held), Some(Failure::Refused { status: StatusCode::NOT_FOUND, text })) => {
+                    retries.after(Failure::Broken(text.clone()).into(), held).await?;
+                }
+                (Some(held), _) => retries.after(error, held).await?,
+            },
+        }
+    };
+    let summary =
+        json!({"url": item.url, "files": put.files.len(), "size": total, "replicas": replicas, "expires": expires});
+    terminal::output(&if raw { terminal::json(&summary) } else { item.url })
+}
+
+/// Lists `path` as `name`. `above` are the directories that lead to it.
+fn walk(
+    path: &Path,
+    name: String,
+    above: &mut Vec<(u64, u64)>,
+    found: &mut Vec<(File, PathBuf)>,
+) -> anyhow::Result<()> {
+    let (unreadable, shown) = (|| format!("could not read {}", path.display()), path.display());
+    let metadata = path.metadata().with_context(unreadable)?;
+    ensure!(found.len() < MAX_FILES, "there are more than {MAX_FILES} files; put an archive of them");
+    if metadata.is_file() {
+        let file =
+            File { path: name, size: metadata.len(), executable: metadata.mode() & 0o100 != 0, ..File::default() };
+        found.push((file, path.to_owned()));
+        return Ok(());
+    }
+    ensure!(metadata.is_dir(), "{shown} is neither a file nor a directory; leave it out");
+    ensure!(
+        !above.contains(&(metadata.dev(), metadata.ino())),
+        "{shown} is a link to a directory above it; leave it out"
+    );
+    let (prefix, before) = (if name.is_empty() { name } else { name + "/" }, found.len());
+    above.push((metadata.dev(), metadata.ino()));
+    for entry in path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>).with_context(unreadable)? {
+        let Ok(child) = entry.file_name().into_string() else {
+            bail!("the name of {} is not UTF-8; rename it", entry.path().display())
+        };
+        walk(&entry.path(), format!("{prefix}{child}"), above, found)?;
+    }
+    above.pop();
+    if found.len() == before && !prefix.is_empty() {
+        found.push((File { path: prefix, ..File::default() }, path.to_owned()));
+    }
+    Ok(())
+}
+
+/// Uploads what the mirror lacks. `held` becomes the bytes that it has, once it has accepted the put.
+async fn attempt(
+    mirror: &Mirror,
+    put: &Put,
+    by_hash: &BTreeMap<String, (PathBuf, u64)>,
+    held: &Cell<Option<u64>>,
+) -> anyhow::Result<Item> {
+    let Upload { id, missing } = mirror.call("/puts", put).await?;
+    let missing = missing.iter().filter_map(|(sha256, offset)| Some((sha256, *offset, by_hash.get(sha256)?)));
+    let total: u64 = by_hash.values().map(|(_, size)| size).sum();
+    let sent = Arc::new(AtomicU64::new(
+        total - missing.clone().map(|(_, offset, (_, size))| size.saturating_sub(offset)).sum::<u64>(),
+    ));
+    held.set(Some(sent.load(Ordering::Relaxed)));
+    let uploads = futures::stream::iter(missing).map(Ok).try_for_each_concurrent(
+        CONCURRENCY,
+        async |(sha256, offset, (path, size))| {
+            let ((file, now), size, sent) =
+                (input::open(path).with_context(|| format!("could not read {}", path.display()))?, *size, sent.clone());
+            ensure!(now == size, "{} has changed meanwhile; put it when it is complete", path.display());
+            let parts = futures::stream::iter((offset..size).step_by(PART as usize)).map(move |at| {
+                let mut part = vec![0; PART.min(size - at) as usize];
+                sent.fetch_add(part.len() as u64, Ordering::Relaxed);
+                file.read_exact_at(&mut part, at).map(|()| Frame::data(Bytes::from(part)))
+            });
+            mirror
+                .send(
+                    Request::put(format!("/puts/{id}/{sha256}?offset={offset}")),
+                    StreamBody::new(parts).boxed_unsync(),
+                )
+                .await?;
+            Ok(())
+        },
+    );
+    let (mut uploads, mut meter) = (std::pin::pin!(uploads), Meter::new("uploaded"));
+    loop {
+        match tokio::time::timeout(Duration::from_millis(100), &mut uploads).await {
+            Ok(uploaded) => break uploaded?,
+            Err(_) => meter.show(sent.load(Ordering::Relaxed), total, None),
+        }
+    }
+    drop(meter);
+    Ok(mirror.follow(&format!("/puts/{id}"), &json!({}), "replicated").await?)
+}
