@@ -2,6 +2,7 @@
 
 mod chart;
 mod cluster;
+mod collections;
 mod convert;
 mod faults;
 mod package;

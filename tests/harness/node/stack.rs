@@ -56,6 +56,19 @@ impl Stack {
         Self::build(dir, registry, "nydus", None, backend, Some((free_port()?, free_port()?)))
     }
 
+    /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS, as the sample does.
+    pub fn of_mirror(dir: &Path, mirror: &str) -> Result<Self> {
+        let backend = json!({"type": "registry", "config": {"scheme": "https", "mirrors": [{"host": format!("http://{mirror}")}]}});
+        Self::build(dir, mirror, "nydus", None, backend, None)
+    }
+
+    /// Mounts the image of this chain ID at `target`, as containerd does for an image volume. `ctr images mount` of 1.6 ignores the snapshotter.
+    pub fn mount_volume(&self, chain_id: &str, key: &str, target: &Path) -> Result<()> {
+        let prepare = ["snapshots", "--snapshotter", self.name, "prepare", "--target"];
+        let mount = run(self.ctr().args(prepare).arg(target).args([key, chain_id]))?;
+        run(Command::new("sh").args(["-c", &mount])).map(drop)
+    }
+
     /// `mirror` holds the request port and the health port.
     fn build(
         dir: &Path,

@@ -37,7 +37,10 @@ impl Files {
     pub fn start(ip: IpAddr) -> io::Result<Self> {
         let files = Arc::<RwLock<HashMap<_, _>>>::default();
         let shared = files.clone();
-        let server = Server::start(ip, move |request| answer(request, shared.read().unwrap().get(&request.path())))?;
+        let server = Server::start(ip, move |request| match request.query().contains_key("list-type") {
+            true => list(request, shared.read().unwrap().keys()),
+            false => answer(request, shared.read().unwrap().get(&request.path())),
+        })?;
         Ok(Self { server, files })
     }
 
@@ -56,6 +59,27 @@ impl Files {
             format!("GET\n{}\n{query}\nhost:{}\n\nhost\nUNSIGNED-PAYLOAD", encode(path), self.server.address);
         format!("{query}&X-Amz-Signature={}", sign("20260101T000000Z", &canonical))
     }
+}
+
+/// Lists the bucket at the request's path, two keys a page.
+fn list<'a>(request: &Request, paths: impl Iterator<Item = &'a String>) -> Response {
+    let (bucket, query) = (request.path(), request.query());
+    if bucket.contains("signed") && is_signed(request) != Some(true) {
+        return Response::new(403);
+    }
+    let mut keys: Vec<&str> =
+        paths.filter_map(|path| path.strip_prefix(&bucket)).filter(|key| key.starts_with(&query["prefix"])).collect();
+    keys.sort_unstable();
+    let start = query.get("continuation-token").map_or(0, |token| token.trim_start_matches("a&b/").parse().unwrap());
+    let entry = |key: &&str| format!("<Contents><Key>{}</Key></Contents>", encode(key).replace("%20", "+"));
+    let entries: String = keys.iter().skip(start).take(2).map(entry).collect();
+    let next = (start + 2 < keys.len())
+        .then(|| format!("<NextContinuationToken>a&amp;b/{}</NextContinuationToken>", start + 2));
+    Response::document(
+        request,
+        "application/xml",
+        format!("<ListBucketResult>{entries}{}</ListBucketResult>", next.unwrap_or_default()),
+    )
 }
 
 fn answer(request: &Request, file: Option<&(Content, String)>) -> Response {

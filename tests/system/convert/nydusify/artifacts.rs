@@ -250,10 +250,7 @@ async fn containerd_mounts_more_files_than_blobs() -> Result<()> {
     let diff_ids: Vec<String> = serde_json::from_value(config["rootfs"]["diff_ids"].clone())?;
     let link = |chain, id| format!("sha256:{}", Algorithm::Sha256.digest(format!("{chain} {id}").as_bytes()));
     let chain_id = diff_ids.into_iter().reduce(link).context("a diff ID")?;
-    // As for an image volume. `ctr images mount` of containerd 1.6 ignores `--snapshotter`.
-    let prepare = ["snapshots", "--snapshotter", "nydus", "prepare", "--target"];
-    let mount = run(stack.ctr().args(prepare).arg(&volume).args(["volume", &chain_id]))?;
-    run(Command::new("sh").args(["-c", &mount]))?;
+    stack.mount_volume(&chain_id, "volume", &volume)?;
     let table = tree::read(&volume)?;
     run(Command::new("umount").arg(&volume))?;
     ensure_files(&table, &names.iter().map(|name| (name.as_str(), 0o644, name.as_bytes())).collect::<Vec<_>>())

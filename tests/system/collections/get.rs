@@ -1,0 +1,141 @@
+//! `nydusctl get`.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Stdio;
+
+use nydus_test_support::sources::files::{KEY_ID, REGION, SECRET};
+use nydus_test_support::sources::hub::TOKEN;
+
+use super::*;
+
+#[test]
+fn second_node_gets_model_from_peers() -> Result<()> {
+    let (mut site, files) = (Site::new("get-model")?, model(1, 9 * MIB + 5));
+    let other = ("pytorch_model.bin".to_owned(), Content::noise(2, MIB));
+    let commit = site.hub.push("Org/paged", &[&files[..], std::slice::from_ref(&other)].concat());
+    let one = site.join("")?;
+    let first = one.json(&["get", "hf://Org/paged"])?;
+    ensure!(first["url"] == format!("hf://Org/paged@{commit}"), "{first}");
+    ensure_tree(&one.dir.join("paged"), &files)?;
+    let sent = site.hub.sent();
+    ensure!(sent < 10 * MIB, "the hub sent {sent} bytes");
+    let mut two = site.join("")?;
+    two.await_members(2)?;
+    let second = two.json(&["get", &format!("hf:///Org/paged@{commit}"), "-o", "a/b"])?;
+    ensure!(first["percent_from_peers"] == 0 && second["percent_from_peers"] == 100, "{first} {second}");
+    ensure_tree(&two.dir.join("a/b"), &files)?;
+    ensure!(site.hub.sent() == sent && two.entries("a") == ["b"], "{} bytes, {:?}", site.hub.sent(), two.entries("a"));
+    ensure!(two.dir.join("a/b/notes/copy").metadata()?.nlink() == 1, "a hard link");
+
+    two.run(&["get", "hf://Org/paged@main--BIN", "-o", "bin"])?;
+    ensure_tree(&two.dir.join("bin"), &[&files[1..], &[other]].concat())?;
+    two.run(&["get", "hf:///Org/paged/notes/a b+ü..txt", "-o", "single/", "--digest", &files[2].1.sha256()])?;
+    two.run(&["get", &format!("{}/Org/paged/resolve/main/config.json", site.hub.server.url()), "-o", "single"])?;
+    ensure_tree(&two.dir.join("single"), &[("a b+ü..txt".into(), files[2].1.clone()), files[1].clone()])
+}
+
+#[test]
+fn refusals_name_fix_and_leave_nothing() -> Result<()> {
+    let (mut site, files) = (Site::new("get-refusals")?, model(1, MIB));
+    site.hub.push("o/m", &files);
+    site.hub.push("o/gated", &files);
+    site.hub.push("o/up", &[("a/../../b", Content::of("x"))]);
+    site.hub.push("o/line", &[("a\nb", Content::of("x"))]);
+    site.files.put("/public/weak", &files[1].1);
+    let ([node], zeros, server) = (site.cluster([""])?, "0".repeat(64), site.files.server.url());
+    std::fs::create_dir(node.dir.join("out"))?;
+    for (words, expected) in [
+        (&["hf://o/m/model.safetensors", "--digest", &zeros][..], &*files[0].1.sha256()),
+        (&["hf://o/m/config.json", "--digest", &zeros], &files[1].1.sha256()),
+        (&["hf://o/m", "--digest", &zeros], "is a directory"),
+        (&["hf://o/m/none"], "no file or directory \"none\""),
+        (&["hf://o/m@main--gguf"], "model.safetensors"),
+        (&["hf://o/m@none"], "RevisionNotFound"),
+        (&["hf://o/m?source=other"], "[[source]]"),
+        (&["hf://m"], "hf://ORG/MODEL"),
+        (&["hf://o/gated"], "give a credential"),
+        (&["hf://o/up"], "without `.` and `..`"),
+        (&["hf://o/line"], "control character"),
+        (&[&format!("{server}/public/weak")], "no strong ETag"),
+        (&[&format!("{server}/private/a?signature=secret")], "/private/a\": no source"),
+        (&["oci://other.example/a:1"], "[[registry]]"),
+        (&["put://12"], "`nydusctl put`"),
+        (&["model"], "begins with hf://"),
+    ] {
+        node.refuses(&[&["get", "-o", "out/"], words].concat(), expected)?;
+        ensure!(node.entries("out").is_empty(), "{words:?} left {:?}", node.entries("out"));
+    }
+    node.refuses(&["get", "hf://o/m", "-o", "p2p"], "exists")?;
+    node.refuses(&["get", "hf://o/m/config.json", "-o", "p2p/control.sock"], "no regular file")?;
+
+    std::fs::write(node.dir.join("token"), format!("{TOKEN}\r\n"))?;
+    node.run(&["get", "hf://o/gated", "--credential-file", "token"])?;
+    ensure_tree(&node.dir.join("gated"), &files)?;
+    node.refuses(&["get", "hf://o/gated", "-o", "out/"], "401")?;
+    ensure!(
+        run(Command::new("grep").args(["-r", TOKEN, "p2p", "p2p.log"]).current_dir(&node.dir)).is_err(),
+        "the token was stored"
+    );
+    Ok(())
+}
+
+#[test]
+fn buckets_and_signed_urls_are_read() -> Result<()> {
+    let (mut site, files) = (Site::new("get-s3")?, model(3, 2 * MIB));
+    files.iter().for_each(|(path, content)| site.files.put(&format!("/signed/run 1/{path}"), content));
+    site.files.put("/signed/run 10", &files[1].1);
+    let (server, secret) = (site.files.server.url(), site.scratch.path().join("secret"));
+    std::fs::write(&secret, SECRET)?;
+    let [node] = site.cluster([&format!(
+        "[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/signed\"\n\
+         [source.lend]\nusername = {KEY_ID:?}\npassword_file = {secret:?}\ns3_region = {REGION:?}"
+    )])?;
+    node.run(&["get", "s3://signed/run 1"])?;
+    ensure_tree(&node.dir.join("run 1"), &files)?;
+    for (secret, is_right) in [(SECRET, true), ("wrong", false)] {
+        std::fs::write(node.dir.join("key"), format!("{KEY_ID}:{secret}"))?;
+        let got = node.run(&["get", "s3://signed/run 10", "--credential-file", "key"]);
+        ensure!(got.is_ok() == is_right, "{got:?}");
+    }
+    let path = "/signed/run 1/model.safetensors";
+    node.run(&["get", &format!("{server}{path}?{}", site.files.presign(path, 60)), "-o", "signed/"])?;
+    ensure_tree(&node.dir.join("signed"), &files[..1])
+}
+
+#[test]
+fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
+    let (mut site, files) = (Site::new("get-kills")?, model(4, 24 * MIB));
+    let commit = site.hub.push("o/m", &files);
+    let ([mut node], url) = (site.cluster([""])?, format!("hf://o/m@{commit}/model.safetensors"));
+    let part = node.dir.join(".weights.part/files/model.safetensors");
+    // Only the beginning is cached when the files stop coming.
+    node.get(&format!("/hf/hub/o/m/resolve/{commit}/model.safetensors"), &["Range: bytes=0-4194303"])?;
+    node.until(|node| node.metric("nydus_p2p_disk_usage_bytes") >= 4 * MIB)?;
+    site.hub.cdn.state().fault = Some(Fault::Down);
+    let start = |node: &Member| {
+        anyhow::Ok(node.command(&["get", &url, "-o", "weights", "--raw"])?.stdout(Stdio::piped()).spawn()?)
+    };
+    let mut first = start(&node)?;
+    node.until(|_| part.metadata().is_ok_and(|part| part.len() >= 4 * MIB))?;
+    node.refuses(&["get", &url, "-o", "weights"], "another `nydusctl get`")?;
+    first.kill().and_then(|()| first.wait())?;
+    ensure!(!node.dir.join("weights").exists(), "half a file has appeared");
+    let kept = 3 * MIB + 17;
+    std::fs::File::options().write(true).open(&part)?.set_len(kept)?;
+
+    let second = start(&node)?;
+    node.until(|_| part.metadata().is_ok_and(|part| part.len() >= 4 * MIB))?;
+    node.mirror.crash()?;
+    site.set(None);
+    node.restart()?;
+    let result: Value = serde_json::from_slice(&second.wait_with_output()?.stdout)?;
+    ensure!(result["received"] == 24 * MIB - kept, "{result}");
+    ensure!(std::fs::read(node.dir.join("weights"))? == files[0].1.bytes() && !node.dir.join(".weights.part").exists());
+
+    let (changed, url) = (model(5, 8 * MIB), "hf://o/m/model.safetensors");
+    site.hub.push("o/m", &changed);
+    site.hub.cdn.state().fault = Some(Fault::Wrong(MIB));
+    node.run(&["get", url, "-o", "weights"])?;
+    ensure!(site.hub.cdn.state().fault.is_none() && std::fs::read(node.dir.join("weights"))? == changed[0].1.bytes());
+    Ok(())
+}

@@ -1,0 +1,49 @@
+//! `nydusctl cache ls`, `pin`, `unpin` and `rm`.
+
+use super::*;
+
+/// Returns the bytes in the mirror's cache of the item whose URL has `word`.
+fn cached(node: &Member, word: &str) -> Result<u64> {
+    let listed = node.json(&["cache", "ls"])?;
+    let mut items = listed["items"].as_array().context("items")?.iter();
+    Ok(items.find(|item| item["url"].to_string().contains(word)).and_then(|item| item["mirror"].as_u64()).unwrap_or(0))
+}
+
+#[test]
+fn pinned_data_stays_until_unpinned() -> Result<()> {
+    let (mut site, files) = (Site::new("pin")?, model(1, 8 * MIB));
+    let commit = site.hub.push("o/kept", &files);
+    site.hub.push("o/large", &model(2, 6 * MIB));
+    (0..6).for_each(|number| site.files.put(&format!("/public/f{number}"), &Content::noise(10 + number, 8 * MIB)));
+    let [mut node] = site.cluster(["quota = \"24MiB\""])?;
+    let fill = |node: &Member, numbers: std::ops::Range<u64>| {
+        numbers.map(|number| node.get(&format!("/files/data/f{number}"), &[])).try_for_each(|answer| answer.map(drop))
+    };
+    node.run(&["cache", "pin", "hf://o/kept"])?;
+    node.refuses(&["cache", "pin", "hf://o/large"], "half of the mirror's quota")?;
+    node.restart()?;
+    fill(&node, 0..3)?;
+    let listed = node.run(&["cache", "ls"])?;
+    let row = listed.lines().find(|row| row.starts_with(&format!("hf://o/kept@{commit}"))).context(listed.clone())?;
+    ensure!(row.ends_with("pinned") && listed.contains(&format!("{}/public/f2", site.files.server.url())), "{listed}");
+    node.refuses(&["cache", "prune", "kept"], "not everything could be freed")?;
+    site.set(Some(Fault::Down));
+    node.run(&["get", "hf://o/kept"])?;
+    ensure_tree(&node.dir.join("kept"), &files)?;
+    site.set(None);
+
+    node.until(|node| node.run(&["cache", "rm", "f2"]).is_ok())?;
+    ensure!(cached(&node, "/f2")? == 0);
+    node.run(&["cache", "unpin", "hf://o/kept"])?;
+    node.refuses(&["cache", "unpin", "kept"], "is not pinned")?;
+    fill(&node, 3..6)?;
+    node.until(|node| cached(node, "kept").is_ok_and(|bytes| bytes < 8 * MIB))?;
+
+    node.run(&["cache", "pin", "hf://o/large"])?;
+    node.run(&["cache", "pin", "large", "--ttl", "3s"])?;
+    node.until(|node| node.run(&["cache", "ls"]).is_ok_and(|listed| !listed.contains("pinned")))?;
+    node.run(&["cache", "pin", "hf://o/kept"])?;
+    node.run(&["cache", "rm", "o/kept"])?;
+    ensure!(cached(&node, "kept")? == 0);
+    Ok(())
+}
