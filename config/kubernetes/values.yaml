@@ -24,10 +24,13 @@ sources: []
 #    ca: |                                 # PEM, if the nodes' systems do not trust it
 #    skipVerify: false
 #    offline: 30d
+#    weights: ["*.safetensors"]            # the weight files of a model's image: those of the first pattern that matches
 #    lend:                                 # an account for all who reach a node's port 4004
 #      secret: hub-token                   # a Secret in this namespace with the key `password`
 #      username: ""
 #      s3Region: ""
+# true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
+trustPeerSums: false
 
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.

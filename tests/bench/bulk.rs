@@ -25,7 +25,7 @@ const FAR: LinkSpeed = LinkSpeed { bits_per_second: 1_000_000_000, round_trip: D
 /// Bytes that are read over that link.
 const FAR_SIZE: u64 = 512 << 20;
 /// Touches each page of a mapped file, in one process for each part.
-const MAP: &str = "import mmap, os, sys
+pub(crate) const MAP: &str = "import mmap, os, sys
 path, size, parts = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 data = mmap.mmap(os.open(path, os.O_RDONLY), size, prot=mmap.PROT_READ)
 for part in range(parts):
@@ -234,7 +234,7 @@ fn children_cpu() -> Result<f64> {
 }
 
 /// Returns the bytes of a file in the page cache.
-fn resident(file: &Path) -> Result<u64> {
+pub(crate) fn resident(file: &Path) -> Result<u64> {
     Ok(run_command(Command::new("fincore").args(["-bnro", "RES"]).arg(file))?.trim().parse()?)
 }
 

@@ -1,11 +1,11 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,bulk,cold,warm,conversion,swarm,crowds,sources,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -25,6 +25,7 @@ mod idle;
 mod idle_images;
 mod limits;
 mod many_blobs;
+mod models;
 mod reboot;
 mod series;
 mod sources;
@@ -70,7 +71,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 13] = [
+    const PARTS: [&str; 14] = [
         "starts",
         "bulk",
         "cold",
@@ -79,6 +80,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         "swarm",
         "crowds",
         "sources",
+        "models",
         "many_blobs",
         "reboot",
         "failover",
@@ -102,6 +104,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     if parts.contains(&"sources") {
         sources::run(fixture::rounds()?, &interrupted)?;
+    }
+    if parts.contains(&"models") {
+        models::run(fixture::rounds()?)?;
     }
     if parts.contains(&"many_blobs") {
         many_blobs::run()?;

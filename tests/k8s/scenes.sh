@@ -334,6 +334,58 @@ scene_sources() {
   says 'source open' on n1 'nydusctl cache ls'
   chart
 }
+
+# model_pod NAME NODE REPOSITORY [FIELDS]: the model is at /model. Python is the node's.
+model_pod() {
+  kubectl create -f - <<EOF
+apiVersion: v1
+kind: Pod
+metadata: {name: $1}
+spec: {nodeName: $2, terminationGracePeriodSeconds: 0,
+  containers: [{name: main, image: '$registry/loader:1', command: [sh, -c, '$idle'], securityContext: {runAsUser: 1000},
+    volumeMounts: [{name: model, mountPath: /model}, {name: usr, mountPath: /usr, readOnly: true}]}],
+  volumes: [{name: usr, hostPath: {path: /usr}}, {name: model, image: {reference: '127.0.0.1:4001/hf/hub/$3', pullPolicy: Always}}], ${4:-}}
+EOF
+}
+
+scene_models() {
+  local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current name=sentence-transformers/all-MiniLM-L6-v2 node size
+  local image=sentence-transformers/all-minilm-l6-v2--5-9-10-12:main
+  "$repository/tests/setup.sh" clients
+  rm -rf model loader; mkdir -p model loader/site
+  "$clients/bin/hf" download $name --local-dir model --include '*.json' --include model.safetensors >/dev/null || {
+    echo "huggingface.co is unreachable: the model is a mock"
+    "$clients/bin/python" -c 'import numpy, safetensors.numpy as s
+s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.rand(1 << 22)}, "model/model.safetensors")'
+  }
+  cp -r "$clients"/lib/*/site-packages/{numpy,numpy.libs,safetensors} loader/site; ln -s usr/{lib,lib64} loader/; chmod -R a+rX loader
+  lab push loader:1 "$K8S_STATE/images/busybox" loader
+  lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
+  trap 'kill "$(<hub.pid)"' EXIT
+  chart --set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002,sources[0].weights={*.safetensors},trustPeerSums=true'
+
+  for node in n1 n2; do
+    model_pod model-$node $node $image; started model-$node
+    says '^\(384,\)$' kubectl exec model-$node -- env PYTHONPATH=/site /usr/bin/python3 -c \
+      'import safetensors.numpy as s; print(s.load_file("/model/model.safetensors")["pooler.dense.bias"].shape)'
+    same "$(cd model; find * -type f | LC_ALL=C sort | xargs sha256sum)" \
+      "$(kubectl exec model-$node -- sh -c 'cd /model; find * -type f | LC_ALL=C sort | xargs sha256sum')"
+    not kubectl exec model-$node -- touch /model/new
+  done
+  size=$(stat -c %s model/model.safetensors)
+  echo "the hub sent $(awk '{ sum += $2 } END { print sum }' hub.log) bytes for weights of $size"
+  [ "$(awk '$1 == "model.safetensors" { sum += $2 } END { print sum }' hub.log)" -le $((size * 105 / 100)) ]
+  says "hf://$name@c{40}" on n2 'nydusctl cache ls'
+
+  kubectl create secret docker-registry hub --docker-server=127.0.0.1:4001 --docker-username=token --docker-password=secret
+  model_pod gated n3 org/gated:main 'imagePullSecrets: [{name: hub}]'; started gated
+  says "$(sha256sum <model/model.safetensors | cut -c-64)" kubectl exec gated -- sha256sum /model/model.safetensors
+  model_pod intruder n3 org/gated:main
+  await says 'ErrImagePull|BackOff' kubectl get pod intruder
+  kubectl delete pod model-n1 model-n2 gated intruder; kubectl delete secret hub
+  chart
+}
+
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)

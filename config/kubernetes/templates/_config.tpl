@@ -30,6 +30,9 @@ data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 quota: {{ toJson .Values.cache.mirrorQuota }}
 keep_free: {{ quote .Values.cache.keepFree }}
 metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:4002
+{{- if .Values.trustPeerSums }}
+trust_peer_sums: true
+{{- end }}
 swarm:
   cluster_key_file: /etc/shoal-key/cluster.key
   seeds: [{{ include "shoal.name" . }}-mirror.{{ .Release.Namespace }}.svc]
@@ -49,6 +52,9 @@ source:
     url: {{ quote .url }}
     skip_verify: {{ .skipVerify | default false }}
     ca_files: [{{ if .ca }}/etc/shoal/source-ca.crt{{ end }}]
+    {{- with .weights }}
+    weights: {{ toJson . }}
+    {{- end }}
     {{- with .offline }}
     offline: {{ quote . }}
     {{- end }}

@@ -208,6 +208,12 @@ mod tests {
             let sums: Vec<u8> = (0..count * 96).map(|byte| (byte % 251) as u8).collect();
             Image::new(&listing, &sums).unwrap().index.digest.to_string()
         };
-        assert_eq!([digest(5), digest(300)], ["A", "B"]);
+        assert_eq!(
+            [digest(5), digest(300)],
+            [
+                "ba44e51005c1c64df36b9f17c9dca27bf9b35d5a6f6f72e279391c16375abeab",
+                "5f270c8bf8adaf92948645c65ac0b7c37fd69e8925f360172e75585de7b46554"
+            ]
+        );
     }
 }

@@ -56,10 +56,16 @@ impl Stack {
         Self::build(dir, registry, "nydus", None, backend, Some((free_port()?, free_port()?)))
     }
 
-    /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS, as the sample does.
+    /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS and prefetches, as the sample does.
     pub fn of_mirror(dir: &Path, mirror: &str) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "https", "mirrors": [{"host": format!("http://{mirror}")}]}});
         Self::build(dir, mirror, "nydus", None, backend, None)
+    }
+
+    /// Returns the chain ID of the only image, which has one layer.
+    pub fn only_chain_id(&self) -> Result<String> {
+        let snapshots = run(self.ctr().args(["snapshots", "--snapshotter", self.name, "ls"]))?;
+        snapshots.split_whitespace().find(|word| word.starts_with("sha256:")).map(str::to_owned).context("no snapshot")
     }
 
     /// Mounts the image of this chain ID at `target`, as containerd does for an image volume. `ctr images mount` of 1.6 ignores the snapshotter.
@@ -99,10 +105,14 @@ impl Stack {
             backend["config"]["mirrors"] = json!([{"host": host, "ping_url": ping}]);
             options.mirror = Some(host);
         }
-        let template = json!({
+        let is_sample = backend["config"]["scheme"] == "https";
+        let mut template = json!({
             "device": {"backend": backend, "cache": {"type": "blobcache", "config": {"keep_free": "0%"}}},
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });
+        if is_sample {
+            template["fs_prefetch"] = json!({"enable": true, "threads_count": 10, "merging_size": 131_072});
+        }
         std::fs::write(dir.join("template.json"), template.to_string())?;
         let snapshotter = is_nydus.then(|| start_snapshotter(dir)).transpose()?;
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;

@@ -39,10 +39,8 @@ impl Member {
 
     /// Mounts the only image of a stack as a volume.
     fn volume(&self, stack: &Stack, name: &str) -> Result<PathBuf> {
-        let snapshots = run(stack.ctr().args(["snapshots", "--snapshotter", "nydus", "ls"]))?;
-        let chain_id = snapshots.split_whitespace().find(|word| word.starts_with("sha256:")).context("no snapshot")?;
         std::fs::create_dir(self.dir.join(name))?;
-        stack.mount_volume(chain_id, name, &self.dir.join(name)).map(|()| self.dir.join(name))
+        stack.mount_volume(&stack.only_chain_id()?, name, &self.dir.join(name)).map(|()| self.dir.join(name))
     }
 
     fn cached(&self) -> u64 {

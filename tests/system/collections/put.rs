@@ -130,6 +130,23 @@ fn hash_alone_unlocks_nothing() -> Result<()> {
 }
 
 #[test]
+fn manual_uses_api() -> Result<()> {
+    if !met(&[Need::Program("jq")]) {
+        return Ok(());
+    }
+    let (mut site, weights) = (Site::new("put-api")?, Content::noise(1, 3 * MIB));
+    let [one, _two] = site.cluster(["", ""])?;
+    let manual = include_str!("../../../docs/FILES.md");
+    let script = manual.split("```sh").nth(1).and_then(|rest| rest.split("```").next()).context("a script")?;
+    std::fs::write(one.dir.join("weights.bin"), weights.bytes())?;
+    let said =
+        run(Command::new("bash").args(["-ec", &script.replace("/var/lib/nydus-p2p", "p2p")]).current_dir(&one.dir))?;
+    ensure!(said.contains("\"pinned\":true") && std::fs::read(one.dir.join("copy.bin"))? == weights.bytes(), "{said}");
+    ensure!(is_empty(&one), "{:?}", one.entries("p2p/blobs"));
+    Ok(())
+}
+
+#[test]
 #[ignore = "a holder counts as lost after half a minute: make test-all runs it"]
 fn lost_replica_is_replaced() -> Result<()> {
     let (mut site, files) = (Site::new("put-repair")?, model(5, 5 * MIB));
