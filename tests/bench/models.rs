@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -64,7 +64,8 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
         &Vec::from_iter((0..FILES).map(|at| (format!("{at}.safetensors"), Content::noise(at, lab.size / FILES)))),
     );
     (0..2).try_for_each(|node| lab.net.shape(node, "1gbit"))?;
-    let (_first, dir) = lab.mirror(0)?;
+    let dir = lab.scratch.dir("first")?;
+    let _first = lab.mirror(0, &dir)?;
     let begin = Instant::now();
     lab.image = run_command(nydusctl(&dir, &["image", "hf://org/model"])?.arg("--mirror-dir=p2p"))?.trim().to_owned();
     let (proof, mut rows) = (begin.elapsed().as_secs_f64(), Rows::default());
@@ -112,8 +113,8 @@ fn nydusctl(dir: &Path, words: &[&str]) -> Result<Command> {
 }
 
 impl Lab {
-    fn mirror(&self, node: usize) -> Result<(Process, PathBuf)> {
-        let (dir, key) = (self.scratch.dir(&format!("node{node}"))?, self.scratch.path().join("cluster.key"));
+    fn mirror(&self, node: usize, dir: &Path) -> Result<Process> {
+        let key = self.scratch.path().join("cluster.key");
         nydus_backend::private::write(&key, "5f".repeat(32))?;
         let (data, hub, seeds) = (
             dir.join("p2p"),
@@ -131,16 +132,17 @@ impl Lab {
         let metrics = || self.net.inside(node, || Ok(Answer::to("GET", "http://127.0.0.1:4002/metrics", &[])?));
         let line = format!("nydus_p2p_swarm_members {}\n", node + 1);
         mirror.wait_until(READY_TIMEOUT, || metrics().is_ok_and(|answer| answer.text().contains(&line)))?;
-        Ok((mirror, dir))
+        Ok(mirror)
     }
 
     /// Runs `work` in the network of a new node.
     fn later(&self, work: impl FnOnce(&Path) -> Result<()> + Send) -> Result<()> {
-        let (mut mirror, dir) = self.mirror(1)?;
+        let scratch = Scratch::new("later")?;
+        let mut mirror = self.mirror(1, scratch.path())?;
         nix::unistd::sync();
-        self.net.inside(1, || work(&dir))?;
+        self.net.inside(1, || work(scratch.path()))?;
         mirror.stop(READY_TIMEOUT)?;
-        Ok(std::fs::remove_dir_all(dir)?)
+        Ok(())
     }
 
     fn volumes(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
