@@ -19,6 +19,7 @@ mod environment;
 mod error;
 mod lanes;
 mod pools;
+mod public;
 mod resolver;
 mod steps;
 mod tunnel;
@@ -34,6 +35,8 @@ use rustls::{ClientConfig, RootCertStore};
 pub use body::Body;
 pub use error::HttpError;
 pub use pools::Pools;
+#[doc(hidden)]
+pub use public::is_public_url;
 pub use resolver::Reach;
 pub(crate) use steps::step;
 pub use steps::{Step, Steps};
@@ -133,6 +136,8 @@ struct Inner {
     tls: ClientConfig,
     lanes: Arc<Lanes>,
     environment: Environment,
+    /// Whether the rule of `public` applies.
+    is_public_only: bool,
 }
 
 impl fmt::Debug for Http {
@@ -142,7 +147,7 @@ impl fmt::Debug for Http {
 }
 
 impl Http {
-    fn new(options: HttpOptions, contents: &[Vec<u8>]) -> Result<Self, HttpError> {
+    fn new(options: HttpOptions, contents: &[Vec<u8>], is_public_only: bool) -> Result<Self, HttpError> {
         // A process has one provider; the first one installed wins, and any will do.
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut authorities = RootCertStore::empty();
@@ -153,7 +158,7 @@ impl Http {
         let tls = authorities::config(authorities).map_err(|error| HttpError::Client(error.to_string()))?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process();
-        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment }));
+        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment, is_public_only }));
         // Built eagerly, so that invalid options fail here and not in the first request.
         http.lane(Kind::of(proxied))?;
         Ok(http)
@@ -186,6 +191,10 @@ impl Http {
             Proxy::Environment => self.0.environment.proxy_for(&url).is_some(),
             Proxy::Url(_) => true,
         });
+        if self.0.is_public_only && (kind.is_proxied() || !is_public_url(&url)) {
+            let reason = public::NOT_PUBLIC.to_owned();
+            return Err(HttpError::Connect { host: authority(&url), proxy: None, reason, slow: false });
+        }
         let again = match *request.method() {
             Method::GET | Method::HEAD => request.try_clone(),
             _ => None,
@@ -266,7 +275,7 @@ impl Http {
             .redirect(reqwest::redirect::Policy::none())
             .referer(false)
             .connect_timeout(timeouts.connect)
-            .dns_resolver(Arc::new(Resolver::new(*reach)))
+            .dns_resolver(Arc::new(Resolver::new(*reach, self.0.is_public_only)))
             .connector_layer(steps::RecordConnect)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))

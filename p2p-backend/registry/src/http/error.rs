@@ -80,6 +80,12 @@ impl HttpError {
     pub fn is_without_tls(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == PLAIN)
     }
+
+    /// Returns whether [`Pools::public_only`](super::Pools::public_only) has refused the host.
+    #[doc(hidden)]
+    pub fn is_not_public(&self) -> bool {
+        matches!(self, Self::Connect { reason, .. } if reason == super::public::NOT_PUBLIC)
+    }
 }
 
 impl fmt::Debug for HttpError {

@@ -9,7 +9,10 @@ use crate::input;
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Pools(Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>);
+pub struct Pools {
+    all: Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>,
+    is_public_only: bool,
+}
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
 type PoolKey = (HttpOptions, Vec<Vec<u8>>);
@@ -21,6 +24,12 @@ impl fmt::Debug for Pools {
 }
 
 impl Pools {
+    /// Returns pools that refuse all but HTTPS to public addresses, and so whatever would go through a proxy.
+    #[doc(hidden)]
+    pub fn public_only() -> Self {
+        Self { is_public_only: true, ..Self::default() }
+    }
+
     /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no connection. Fails for an
     /// unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
@@ -31,12 +40,12 @@ impl Pools {
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
         let key = (options, contents);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
         let (options, contents) = key.clone();
-        let http = Http::new(options, &contents)?;
+        let http = Http::new(options, &contents, self.is_public_only)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
+use super::public::{NOT_PUBLIC, is_public};
+
 /// The addresses that a client may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Reach {
@@ -55,20 +57,26 @@ fn is_link_local(address: IpAddr) -> bool {
 pub(super) struct Resolver {
     turn: Arc<AtomicUsize>,
     reach: Reach,
+    is_public_only: bool,
 }
 
 impl Resolver {
-    pub(super) fn new(reach: Reach) -> Self {
-        Self { turn: Arc::default(), reach }
+    pub(super) fn new(reach: Reach, is_public_only: bool) -> Self {
+        Self { turn: Arc::default(), reach, is_public_only }
     }
 }
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (turn, reach) = (self.turn.fetch_add(1, Ordering::Relaxed), self.reach);
+        let (turn, reach, is_public_only) =
+            (self.turn.fetch_add(1, Ordering::Relaxed), self.reach, self.is_public_only);
         Box::pin(async move {
             let all: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-            let found: Vec<SocketAddr> = all.iter().copied().filter(|found| reach.covers(found.ip())).collect();
+            let is_allowed = |address| reach.covers(address) && (!is_public_only || is_public(address));
+            let found: Vec<SocketAddr> = all.iter().copied().filter(|found| is_allowed(found.ip())).collect();
+            if found.is_empty() && is_public_only {
+                return Err(NOT_PUBLIC.into());
+            }
             if found.is_empty() && !all.is_empty() {
                 return Err(format!("`{}` has link-local addresses only, which are blocked", name.as_str()).into());
             }

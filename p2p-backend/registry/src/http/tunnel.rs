@@ -29,7 +29,7 @@ impl Http {
     /// Connects to the host of `url`: through the environment's proxy with `CONNECT` and `headers`, or directly if those are `None`.
     #[doc(hidden)]
     pub async fn tunnel(&self, url: &Url, headers: Option<HeaderMap>) -> Result<Box<dyn Stream>, HttpError> {
-        if !self.0.options.reach.covers_url(url) {
+        if self.0.is_public_only || !self.0.options.reach.covers_url(url) {
             return Err(HttpError::Forbidden { host: authority(url) });
         }
         let (proxy, limit) = (self.0.environment.proxy_for(url).zip(headers), self.timeouts().connect);
