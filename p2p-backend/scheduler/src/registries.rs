@@ -14,6 +14,8 @@ use crate::view::Peer;
 pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
 /// How many times longer the pieces of such a registry are waited for.
 pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
+/// With `*`, callers and peers choose the names.
+const MAX_REGISTRIES: usize = 1024;
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long after a backoff the registry's readers may still be behind.
 const RECOVERY: Duration = Duration::from_secs(3);
@@ -58,7 +60,16 @@ impl Registries {
     }
 
     fn entry(&mut self, origin: &Origin) -> &mut Registry {
-        self.by_name.entry(split_origin(origin).0.to_owned()).or_default()
+        let name = split_origin(origin).0;
+        if self.by_name.len() >= MAX_REGISTRIES && !self.by_name.contains_key(name) {
+            let end = |registry: &Registry| registry.backoff.max(registry.reported).max(Some(registry.unranged_until));
+            if let Some(first) =
+                self.by_name.iter().min_by_key(|(_, registry)| end(registry)).map(|found| found.0.clone())
+            {
+                self.by_name.remove(&first);
+            }
+        }
+        self.by_name.entry(name.to_owned()).or_default()
     }
 
     pub(crate) fn back_off(&mut self, origin: &Origin, wait: Duration, now: Time) {
@@ -151,4 +162,20 @@ impl PrefetchBudget {
 /// Returns the pause between two turns, in read times.
 fn pause(cx: &mut Context, homes: usize) -> f64 {
     (homes as f64 / cx.config.prefetch_reads as f64 - 1.0).max(0.0) * (0.5 + cx.rng.f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_that_ends_first_makes_room() {
+        let (mut registries, long) = (Registries::default(), Origin::from("a.example/r"));
+        registries.back_off(&long, MAX_BACKOFF, Time(0));
+        for number in 0..2 * MAX_REGISTRIES {
+            registries.back_off(&format!("r{number}.example/r").into(), RECOVERY, Time(0));
+        }
+        assert_eq!(registries.by_name.len(), MAX_REGISTRIES);
+        assert!(registries.backoff(&long, Time(0)).is_some());
+    }
 }
