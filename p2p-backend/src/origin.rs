@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use http::HeaderValue;
 use nydus_rafs::Digest;
+use nydus_registry::http::is_public_url;
 
 /// It never holds a token or a signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +72,13 @@ impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credential").finish_non_exhaustive()
     }
+}
+
+/// Whether a name is `host[:port]`, and not known without DNS to have an address that is not public.
+pub(crate) fn may_be_public(registry: &str) -> bool {
+    registry.len() <= 255
+        && registry.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:[]".contains(&byte))
+        && format!("https://{registry}").parse().is_ok_and(|url| is_public_url(&url))
 }
 
 /// Path components of lower-case letters and digits with `.`, `_`, `-` between them.

@@ -53,6 +53,7 @@ impl Collections {
             || uri.host().is_some();
         match self.proxy.parser.registry(uri, headers) {
             Err(Refused::Registry(named)) => request.method() != Method::CONNECT && self.is_own(&named),
+            Ok(Some(named)) if names_one => request.method() != Method::CONNECT && self.is_own(&named),
             _ if names_one => false,
             _ => {
                 uri.path() == REFUTED

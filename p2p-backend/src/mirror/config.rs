@@ -29,6 +29,9 @@ pub use crate::quantity::parse_size;
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
 pub const DEFAULT_PATH: &str = "/etc/nydus/nydus-p2p.toml";
 
+/// The name of the entry that admits the registries without one.
+pub(crate) const ANY_REGISTRY: &str = "*";
+
 /// Why a configuration was refused; completes "could not load the configuration".
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -354,7 +357,7 @@ pub struct Mirror {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registry {
-    /// `host[:port]` as callers name it.
+    /// `host[:port]` as callers name it, or `*` for all others that have HTTPS and a public address.
     pub name: String,
     /// Its URL; empty: `https://` and the name.
     #[serde(default, deserialize_with = "some_url")]
@@ -487,7 +490,11 @@ impl Config {
             if !names.insert(registry.name.clone()) {
                 return value("registry.name", format!("`{}` is configured twice; remove one", registry.name));
             }
-            if registry.url.is_none() {
+            if registry.name == ANY_REGISTRY {
+                if registry.url.is_some() || registry.skip_verify || registry.lend.is_some() {
+                    return value("registry.name", "`*` takes only ca_files; list the registry by its name".into());
+                }
+            } else if registry.url.is_none() {
                 let host = if registry.name == "docker.io" { "registry-1.docker.io" } else { &registry.name };
                 let url = Url::parse(&format!("https://{host}")).map_err(|source| ConfigError::Value {
                     key: "registry.name".into(),
@@ -500,6 +507,7 @@ impl Config {
             }
         }
         self.default_registry = canonical(&self.default_registry);
+        names.remove(ANY_REGISTRY);
         if !self.default_registry.is_empty() && !names.contains(&self.default_registry) {
             let reason = format!("`{}` has no [[registry]] entry; add one", self.default_registry);
             return value("default_registry", reason);
@@ -629,6 +637,10 @@ mod tests {
         assert!(error_of("[[registry]]\nname = \"a/b\"").contains("host[:port]"));
         assert!(error_of("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"").contains("twice"));
         assert!(error_of("default_registry = \"quay.io\"").contains("[[registry]]"));
+        for key in ["url = 'http://x'", "skip_verify = true", "lend = { username = 'u', password_file = '/p' }"] {
+            assert!(error_of(&format!("[[registry]]\nname = '*'\n{key}")).contains("only ca_files"));
+        }
+        assert!(error_of("default_registry = '*'\n[[registry]]\nname = '*'").contains("default_registry"));
         assert!(error_of("log_level = \"nydus=loud\"").contains("log_level"));
         for (line, key) in [
             ("cluster_key_file = \"key\"", "swarm.cluster_key_file"),

@@ -21,6 +21,8 @@ use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
+/// Registries that are remembered as silent. With `*`, callers choose the names.
+const MAX_SILENT: usize = 1024;
 
 type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
 /// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a demand does not
@@ -101,7 +103,11 @@ impl Proxy {
             }
             (Err(error), Some(size)) => {
                 if error.is_timeout() {
-                    lock(&self.silent).insert(context.registry().to_owned(), Instant::now());
+                    let mut silent = lock(&self.silent);
+                    if silent.len() >= MAX_SILENT {
+                        silent.clear();
+                    }
+                    silent.insert(context.registry().to_owned(), Instant::now());
                 }
                 count("unknown_but_known_before");
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
@@ -109,7 +115,7 @@ impl Proxy {
             }
             (Err(error), None) => {
                 count("unknown");
-                Err(if let UpstreamError::Busy { .. } = *error {
+                Err(if let UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } = *error {
                     Failure::Upstream(error)
                 } else {
                     Failure::Unchecked(error)

@@ -91,6 +91,7 @@ impl Failure {
             (403, _) => "DENIED",
             (404 | 410, _) => about.unknown(),
             (405, _) | (_, Self::Request(Refused::Registry(_))) => "UNSUPPORTED",
+            (_, Self::Upstream(error)) if matches!(**error, UpstreamError::Unlisted { .. }) => "UNSUPPORTED",
             (412, _) => "PRECONDITION_FAILED",
             (416, _) => "RANGE_INVALID",
             (429, _) => "TOOMANYREQUESTS",

@@ -11,8 +11,8 @@ use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
 
-use crate::mirror::config::canonical;
-use crate::origin::is_repo;
+use crate::mirror::config::{ANY_REGISTRY, canonical};
+use crate::origin::{is_repo, may_be_public};
 use crate::transfer::upstream::{HOPS, REGISTRY};
 use nydus_registry::offload;
 use nydus_registry::registry::MARK;
@@ -98,7 +98,7 @@ pub(crate) enum Refused {
     Path(String),
     /// No registry named, and no default.
     #[error(
-        "the request names no registry: send X-Dragonfly-Registry or ?ns=, or set default_registry in the mirror's configuration"
+        "the request names no registry: send X-Dragonfly-Registry or ?ns=, begin the repository with it, or set default_registry in the mirror's configuration"
     )]
     NoRegistry,
     /// A registry that is not configured.
@@ -202,7 +202,13 @@ impl RequestParser {
         // `https://index.docker.io/v1/` and `docker.io` are the same registry; its URL comes from the configuration.
         let host = named.split_once("://").map_or(named.as_str(), |(_, rest)| rest);
         let name = canonical(host.split('/').next().unwrap_or_default());
-        if self.registries.contains(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+        let is_admitted = self.registries.iter().any(|entry| entry == ANY_REGISTRY) && may_be_public(&name);
+        if is_admitted || self.lists(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+    }
+
+    /// Whether a registry has an entry of its own.
+    pub(crate) fn lists(&self, name: &str) -> bool {
+        name != ANY_REGISTRY && self.registries.iter().any(|entry| entry == name)
     }
 }
 

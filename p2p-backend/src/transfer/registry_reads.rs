@@ -121,6 +121,8 @@ impl Transfer {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
             let end = match &error {
                 UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
+                // A peer that lists the registry then reads it itself.
+                UpstreamError::Unlisted { .. } => ReadEnd::Denied,
                 UpstreamError::Busy { retry_after, .. } => {
                     ReadEnd::RateLimited(retry_after.unwrap_or(Duration::from_secs(1)))
                 }

@@ -11,6 +11,7 @@ mod probe;
 pub(crate) mod source;
 mod spool;
 mod stream;
+mod unlisted;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +26,7 @@ use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
 use crate::cache::store::Store;
-use crate::mirror::config::{Account, Config, ExtraConfig, canonical};
+use crate::mirror::config::{ANY_REGISTRY, Account, Config, ExtraConfig, canonical};
 use crate::mirror::metrics::{Metrics, NameLabel, SourceLabel};
 use crate::origin::{self, Origin};
 use link::{Link, Received};
@@ -35,6 +36,7 @@ use nydus_registry::registry::head::{CONFIRM, length, no_blob};
 use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use spool::{Spool, Spools};
 use stream::{Part, Streams};
+use unlisted::Unlisted;
 
 pub use error::PrepareError;
 pub(crate) use error::{ErrorBody, UpstreamError};
@@ -124,8 +126,9 @@ impl Answer {
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     id: String,
-    mirrors: Vec<Link>,
-    registries: BTreeMap<String, Link>,
+    mirrors: Vec<Arc<Link>>,
+    registries: BTreeMap<String, Arc<Link>>,
+    unlisted: Option<Unlisted>,
     /// URL scheme by registry name.
     schemes: BTreeMap<String, &'static str>,
     /// Timeout of an authorization check at a mirror.
@@ -173,11 +176,11 @@ impl Upstreams {
                 ..ClientOptions::default()
             };
             let client = client(&name, &mirror.url, options)?;
-            mirrors.push(Link::new(name, client, mirror.trusted, false));
+            mirrors.push(Link::new(name, client, mirror.trusted, false).into());
         }
         let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut unlisted = None;
         for registry in &config.registries {
-            let Some(url) = &registry.url else { continue };
             let name = registry.name.clone();
             let credential = match &registry.lend {
                 Some(account) => account.credential().map_err(|source| PrepareError::Password {
@@ -195,11 +198,16 @@ impl Upstreams {
                 traffic: traffic[1].clone(),
                 ..ClientOptions::default()
             };
+            if name == ANY_REGISTRY {
+                unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
+                continue;
+            }
+            let Some(url) = &registry.url else { continue };
             let link = Link::new(name.clone(), client(&name, url, options)?, true, registry.lend.is_some());
             schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
             places.extend(place.map(|place| (place, name.clone())));
-            registries.insert(name, link);
+            registries.insert(name, link.into());
         }
         for source in &extra.sources {
             let Ok(url) = source.url() else { continue };
@@ -211,7 +219,7 @@ impl Upstreams {
             let name = format!("source {}", source.name);
             let mut link = Link::new(name.clone(), client(&name, &url, options)?, true, false);
             link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
-            registries.insert(Origin::upstream_of(&source.name), link);
+            registries.insert(Origin::upstream_of(&source.name), link.into());
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
         let (spools, streams) = (Spools::new(store), Streams::default());
@@ -220,6 +228,7 @@ impl Upstreams {
             id,
             mirrors,
             registries,
+            unlisted,
             schemes,
             mirror_probe,
             metrics,
@@ -283,7 +292,7 @@ impl Upstreams {
     /// Sends `call`, follows redirects and returns a successful response. It has only the requested range, even if the
     /// registry sends the whole blob.
     pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
-        let link = self.link(via, call.registry)?;
+        let link = &*self.link(via, call.registry)?;
         let blob = call.blob.filter(|_| call.method == Method::GET);
         let part = blob.zip(call.range.clone()).map(|(digest, range)| (format!("{} {digest}", link.name), range));
         if let Some((name, range)) = &part
@@ -336,7 +345,7 @@ impl Upstreams {
         call: &Call<'_>,
     ) -> Result<Answer, UpstreamError> {
         let size = length(&answer.headers);
-        let link = self.link(answer.via, call.registry)?;
+        let link = &*self.link(answer.via, call.registry)?;
         // A mirror could fill the disk with an endless body.
         if answer.via != Upstream::Registry && (size.is_none() || size != call.size.or(size)) {
             return Err(link.invalid("ignored the range, and stated no size or a wrong one"));
@@ -443,7 +452,7 @@ impl Upstreams {
 
     /// Returns the next bytes of a body, or none at its end.
     pub(crate) async fn next(&self, answer: &mut Answer) -> Result<Option<Bytes>, UpstreamError> {
-        let link = self.link(answer.via, &answer.registry)?;
+        let link = &*self.link(answer.via, &answer.registry)?;
         let body = match &mut answer.body {
             Source::Wire(body) => body,
             Source::Spooled { whole, left } => {
@@ -473,12 +482,16 @@ impl Upstreams {
         error
     }
 
-    fn link(&self, via: Upstream, registry: &str) -> Result<&Link, UpstreamError> {
+    fn link(&self, via: Upstream, registry: &str) -> Result<Arc<Link>, UpstreamError> {
         let link = match via {
             Upstream::Mirror(number) => self.mirrors.get(number),
             Upstream::Registry => self.registries.get(registry),
         };
-        link.ok_or_else(|| UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() })
+        match (link, &self.unlisted) {
+            (Some(link), _) => Ok(link.clone()),
+            (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
+            (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
+        }
     }
 }
 

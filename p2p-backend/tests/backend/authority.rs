@@ -26,7 +26,7 @@ impl Authority {
             let done = Command::new("openssl").args(arguments.split(' ')).current_dir(dir.path()).output();
             done.is_ok_and(|done| done.status.success())
         };
-        let names = "subjectAltName=IP:127.0.0.1,DNS:registry.test\nextendedKeyUsage=serverAuth\n";
+        let names = "subjectAltName=IP:127.0.0.1,DNS:registry.test,DNS:inner.test\nextendedKeyUsage=serverAuth\n";
         std::fs::write(dir.path().join("names"), names).unwrap();
         let made = run("req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority")
             && run("req -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=server")
@@ -65,8 +65,12 @@ impl Authority {
 
     /// Puts TLS in front of the server at `inner`; returns the address.
     pub(crate) async fn wrap(&self, inner: SocketAddr) -> String {
+        self.wrap_at("127.0.0.1:0", inner).await
+    }
+
+    pub(crate) async fn wrap_at(&self, address: &str, inner: SocketAddr) -> String {
         let acceptor = self.acceptor(&[]);
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind(address).await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

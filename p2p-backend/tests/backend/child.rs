@@ -34,6 +34,22 @@ pub(crate) async fn run_with_hosts(name: &str, hosts: &Path, variables: &[(&str,
     Some(finish(command, name, variables).await)
 }
 
+/// Like [`run_with_hosts`], in a network of its own that has only loopback, and `address` on that.
+pub(crate) async fn run_in_network(name: &str, hosts: &Path, address: &str) -> Option<Output> {
+    let inside = || {
+        let mut command = Command::new("unshare");
+        let script = format!(
+            "ip link set lo up && ip address add {address} dev lo && mount --bind \"$0\" /etc/hosts && exec \"$@\""
+        );
+        command.args(["--net", "--mount", "--propagation", "private", "sh", "-c", &script]).arg(hosts);
+        command
+    };
+    inside().arg("true").output().await.ok().filter(|done| done.status.success())?;
+    let mut command = inside();
+    command.arg(std::env::current_exe().unwrap());
+    Some(finish(command, name, &[]).await)
+}
+
 async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) -> Output {
     command.args(["--exact", name, "--nocapture"]).env(MARK, "1");
     for proxy in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {

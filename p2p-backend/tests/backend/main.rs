@@ -5,6 +5,7 @@
 //! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`], [`sources`]).
 #![expect(clippy::print_stdout, reason = "a failed test shows the logs of its nodes")]
 
+mod any_registry;
 mod auth;
 mod authority;
 mod blobs;

@@ -62,6 +62,11 @@ pub(crate) enum UpstreamError {
     Invalid { by: String, reason: String },
     #[error("{by}: response has no blob size")]
     Unsized { by: String },
+    #[error(
+        "registry `{by}` is not configured on this mirror, and `*` covers only HTTPS to public addresses without a proxy, \
+         also after a redirect; add a [[registry]] entry with this name"
+    )]
+    Unlisted { by: String },
     /// A mirror requests a piece that this node is fetching from a mirror: waiting could deadlock.
     #[error("the piece is in flight from another mirror; waiting for it could deadlock")]
     Entangled,
@@ -85,6 +90,7 @@ impl UpstreamError {
                 Self::Silent { by, limit }
             }
             RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid { by, reason: error.to_string() },
+            RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
             RegistryError::Http(source) => Self::Unreachable { by, source },
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
                 Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }

@@ -31,7 +31,7 @@ pub(crate) enum Anonymous {
 impl Upstreams {
     /// Sends HEAD to the registry as a caller without an account would: with an anonymous token. A refusal is no error here.
     pub(crate) async fn head_anonymously(&self, call: &Call<'_>) -> Anonymous {
-        let Some(link) = self.registries.get(call.registry).filter(|link| !link.lends) else {
+        let Some(link) = &self.link(Upstream::Registry, call.registry).ok().filter(|link| !link.lends) else {
             return Anonymous::Refused;
         };
         let head = Call { method: Method::HEAD, authorization: None, whole: false, ..call.clone() };
@@ -82,7 +82,7 @@ impl Upstreams {
                 Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
             }
         }
-        let link = self.link(Upstream::Registry, call.registry)?;
+        let link = &*self.link(Upstream::Registry, call.registry)?;
         match self.head(Upstream::Registry, &head, None).await? {
             HeadResult::Size(size) => return Ok(Some(size)),
             HeadResult::Authorized => return Ok(None),
@@ -108,13 +108,13 @@ impl Upstreams {
         if via == Upstream::Registry || !call.authorizes {
             return work.await;
         }
-        let (link, limit) = (self.link(via, call.registry)?, self.mirror_probe);
+        let (link, limit) = (&*self.link(via, call.registry)?, self.mirror_probe);
         let silent = |_| self.failed(via, link, call.path, UpstreamError::Silent { by: link.name.clone(), limit });
         tokio::time::timeout(limit, work).await.map_err(silent)?
     }
 
     async fn probe_at(&self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
-        let link = self.link(via, call.registry)?;
+        let link = &*self.link(via, call.registry)?;
         let no_size = || UpstreamError::Unsized { by: link.name.clone() };
         match self.head(via, call, call.size.or(call.path.ends_with(EMPTY).then_some(0))).await? {
             HeadResult::Size(size) => return Ok(size),
@@ -137,7 +137,7 @@ impl Upstreams {
 
     /// Sends HEAD without following redirects: their targets are signed for GET.
     async fn head(&self, via: Upstream, call: &Call<'_>, known: Option<u64>) -> Result<HeadResult, UpstreamError> {
-        let link = self.link(via, call.registry)?;
+        let link = &*self.link(via, call.registry)?;
         let head = Call { method: Method::HEAD, range: None, ..call.clone() };
         let answer = match self.request(via, link, &head).await {
             Ok(request) => link.client.call(&request).await,

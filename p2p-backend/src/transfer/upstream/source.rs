@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use nydus_registry::registry::Client;
 use nydus_scheduler::Object;
+use nydus_scheduler::port::Upstream;
 
 use super::{Call, UpstreamError, Upstreams};
 use crate::origin::{Credential, Origin};
@@ -37,8 +38,8 @@ impl Upstreams {
     }
 
     /// Returns the client of a configured registry, and whether it has a lent account.
-    pub(crate) fn registry_client(&self, name: &str) -> Option<(&Client, bool)> {
-        self.registries.get(name).map(|link| (&link.client, link.lends))
+    pub(crate) fn registry_client(&self, name: &str) -> Option<(Client, bool)> {
+        self.link(Upstream::Registry, name).ok().map(|link| (link.client.clone(), link.lends))
     }
 
     /// Logs the failure of a source, unless that was just done.

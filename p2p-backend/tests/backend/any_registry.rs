@@ -1,0 +1,148 @@
+//! `[[registry]] name = "*"`.
+//!
+//! Each test reruns in a network namespace, where one server has both an address that counts as public and those of loopback.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use nydus_test_support::needs;
+
+use crate::authority::Authority;
+use crate::child;
+use crate::node::{Node, ask};
+use crate::registry::{Registry, blob, random_bytes};
+use crate::server::{Reply, Server, sample};
+
+/// Reserved for documentation.
+const PUBLIC: &str = "203.0.113.7";
+
+/// Returns a CA in the process that has the namespace; else runs the test `name` in one.
+async fn isolated(name: &str) -> Option<Authority> {
+    let authority = Authority::new()?;
+    if child::is_child() {
+        resolve_to(PUBLIC);
+        return Some(authority);
+    }
+    let hosts = tempfile::NamedTempFile::new().unwrap();
+    match child::run_in_network(&format!("any_registry::{name}"), hosts.path(), PUBLIC).await {
+        Some(output) => child::succeeded(&output),
+        None => needs::skip("a network namespace"),
+    }
+    None
+}
+
+fn resolve_to(address: &str) {
+    std::fs::write("/etc/hosts", format!("127.0.0.1 localhost inner.test\n{address} registry.test\n")).unwrap();
+}
+
+fn entry(name: &str, authority: &Authority) -> String {
+    format!("[[registry]]\nname = {name:?}\nca_files = [{:?}]\n", authority.file("ca.pem"))
+}
+
+fn node(entries: &str, seeds: &[&Node]) -> Node {
+    Node::start_with("unused.test", 7, seeds, entries)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_public_addresses_are_reached() {
+    let Some(authority) = isolated("only_public_addresses_are_reached").await else { return };
+    let server = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
+    for port in [443, 444] {
+        authority.wrap_at(&format!("0.0.0.0:{port}"), server.address).await;
+    }
+    let node = node(&(entry("*", &authority) + &entry("inner.test:444", &authority)), &[]);
+    let get = |registry: &str| node.get(&format!("{}?ns={registry}", blob("a", &sample(100))));
+    let is_refused =
+        |(status, body): (u16, Vec<u8>)| status == 502 && String::from_utf8_lossy(&body).contains("UNSUPPORTED");
+
+    for registry in ["inner.test", "127.0.0.1", "localhost", "*", &server.host()] {
+        assert!(is_refused(get(registry)), "{registry}");
+    }
+    assert_eq!(server.seen().len(), 0);
+    for registry in ["registry.test", "inner.test:444"] {
+        assert_eq!(get(registry), (200, sample(100).into()), "{registry}");
+    }
+    // Another port, and so a new connection.
+    resolve_to("127.0.0.1");
+    assert!(is_refused(get("registry.test:444")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redirects_and_token_services_follow_the_rule() {
+    let Some(authority) = isolated("redirects_and_token_services_follow_the_rule").await else { return };
+    let target = Server::start_at("0.0.0.0:80".parse().unwrap(), |seen| match seen.path() {
+        "/token" => Reply::new(200).body(r#"{"token": "granted"}"#),
+        _ => Reply::ranged(seen, &sample(100)),
+    })
+    .await;
+    authority.wrap_at("0.0.0.0:444", "127.0.0.1:80".parse().unwrap()).await;
+    let places =
+        ["https://inner.test:444", "https://127.0.0.1:444", "http://registry.test", "https://registry.test:444"];
+    let registry = Server::start(move |seen| {
+        let parts: Vec<_> = seen.path().split('/').collect();
+        match (parts[2], places[parts[3].parse::<usize>().unwrap()]) {
+            ("redirect", place) => Reply::new(307).header("Location", format!("{place}/blob")),
+            _ if seen.header("authorization") == "Bearer granted" => Reply::ranged(seen, &sample(100)),
+            (_, place) => Reply::new(401).header("WWW-Authenticate", format!("Bearer realm=\"{place}/token\"")),
+        }
+    })
+    .await;
+    authority.wrap_at("0.0.0.0:443", registry.address).await;
+    let mut node = node(&entry("*", &authority), &[]);
+    node.configure("default_registry = \"unused.test\"", "");
+
+    for (index, place) in places.iter().enumerate() {
+        for (kind, path) in [("redirect", "/blob"), ("realm", "/token")] {
+            let (status, _) = node.get(&blob(&format!("registry.test/{kind}/{index}"), &sample(100)));
+            assert_ne!(registry.count(&format!("/{kind}/{index}/")), 0);
+            let is_allowed = index == places.len() - 1;
+            assert_eq!((status == 200, target.count(path) > 0), (is_allowed, is_allowed), "{kind} {place}: {status}");
+        }
+    }
+}
+
+/// Starts a registry at `registry.test` and `inner.test`.
+async fn large_blob(authority: &Authority) -> (Registry, Arc<Vec<u8>>) {
+    let content = random_bytes(40 << 20);
+    let registry = Registry::start(content.clone());
+    authority.wrap_at("0.0.0.0:443", registry.name.parse().unwrap()).await;
+    (registry, content)
+}
+
+fn pair(first: &str, second: &str) -> [Node; 2] {
+    let first = node(first, &[]);
+    let nodes = [node(second, &[&first]), first];
+    nodes.iter().for_each(|node| node.wait_for_members(2));
+    let [second, first] = nodes;
+    [first, second]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_share_an_unlisted_registry() {
+    let Some(authority) = isolated("nodes_share_an_unlisted_registry").await else { return };
+    let (registry, content) = large_blob(&authority).await;
+    for node in &pair(&entry("*", &authority), &entry("*", &authority)) {
+        assert!(node.get(&(blob("a", &content) + "?ns=registry.test")).1 == *content);
+    }
+    assert!(registry.sent.load(SeqCst) < 2 * content.len(), "both nodes read it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn home_node_reads_only_what_it_may() {
+    let Some(authority) = isolated("home_node_reads_only_what_it_may").await else { return };
+    let (_registry, content) = large_blob(&authority).await;
+    let (any, listed) = (entry("*", &authority), entry("inner.test", &authority));
+    for (registry, reader, other) in [("registry.test", &*any, ""), ("inner.test", &listed, &any)] {
+        let [reader, other] = pair(reader, other);
+        assert!(reader.get(&format!("{}?ns={registry}", blob("a", &content))).1 == *content, "{registry}");
+        // Home nodes follow from the digest, and the registry has this content under any.
+        let was_asked = |number: u8| {
+            let path = format!("{}?ns={registry}", blob("a", &[number]));
+            assert_eq!(ask(&reader.listen, "GET", &path, "Range: bytes=1-20000000\r\n").unwrap().1.len(), 20_000_000);
+            other.log().contains("`*` covers only HTTPS")
+        };
+        assert!(registry != "inner.test" || (0..32).any(was_asked));
+        assert_eq!(other.metric("nydus_p2p_source_bytes_total{source=\"registry\"}"), 0);
+        assert_eq!(reader.metric("nydus_p2p_swarm_quarantines_total"), 0);
+    }
+}
