@@ -38,6 +38,7 @@ use crate::collections::{self, Collections};
 use crate::origin::Origin;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallListener;
+use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
 use crate::sources::{Account, Listener, Sources};
@@ -238,7 +239,10 @@ impl Mirror {
             match Sources::serves(request.uri()) {
                 true => sources.answer(request, Listener::Node).await,
                 false if collections.serves(&request) => Box::pin(collections.answer(request)).await,
-                false => proxy.answer(request).await,
+                false => match Prefixed::of(&proxy.parser, &request) {
+                    Some(prefixed) => Box::pin(prefixed.answer(request, proxy, &collections)).await,
+                    None => proxy.answer(request).await,
+                },
             }
         });
         let for_pods = Router::new().fallback(move |request: Request| for_pods.answer(request, Listener::Pods));

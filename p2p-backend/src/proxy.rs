@@ -8,6 +8,7 @@ pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
 mod outage;
+pub(crate) mod prefixed;
 mod profile;
 pub(crate) mod request;
 mod tags;

@@ -112,7 +112,7 @@ pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
 
 impl Collections {
     /// Returns the header with which `caller` reads a repository. `path` is something that it is about to read there.
-    pub(super) async fn log_in(
+    pub(crate) async fn log_in(
         &self,
         registry: &str,
         repository: &str,

@@ -22,6 +22,7 @@ mod joining;
 mod manifests;
 mod memory;
 mod node;
+mod prefixed;
 mod program;
 mod proxies;
 mod reader;
