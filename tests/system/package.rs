@@ -5,6 +5,7 @@ mod first_hour;
 mod lifecycle;
 mod manual;
 mod page;
+mod pulls;
 mod reboot;
 mod retirement;
 mod samples;

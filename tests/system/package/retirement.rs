@@ -64,6 +64,7 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     ensure_fails(node, "shoal-node install --kubelet", "kubelet's configuration was restored")?;
     node.sh(": >kubelet.rejects; systemctl is-active kubelet; ! grep imageService /etc/kubelet.yaml")?;
     node.sh("shoal-node install --kubelet & shoal-node install --kubelet; wait $!")?;
+    node.sh("shoal-node mirror --all; test -e /etc/containerd/certs.d/_default/hosts.toml")?;
     ensure_healthy(node)?;
     ensure_runs(node, &plain).await?;
     let starts = node.sh(STARTS)?;
@@ -93,6 +94,7 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
 
     node.until("test ! -e /usr/local/lib/shoal; ! pgrep shoal-node")?;
     ensure_stopped(node)?;
+    node.sh("test ! -e /etc/containerd/certs.d")?;
     let left = node.sh(TRACES)?;
     ensure!(node.sh(FILES)? == files && left == traces, "left behind: {left}");
     let cri = node.cri().await?;

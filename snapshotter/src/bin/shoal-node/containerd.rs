@@ -117,7 +117,7 @@ impl Containerd {
     }
 
     /// Returns the main file and its imports, in the order in which containerd loads them.
-    fn files(&self, dump: &Dump) -> Result<Vec<PathBuf>> {
+    pub(crate) fn files(&self, dump: &Dump) -> Result<Vec<PathBuf>> {
         let imports = |file: &Document| {
             let list = file.get(&["imports"]).and_then(Item::as_array);
             list.map(|list| list.iter().filter_map(|path| path.as_str().map(PathBuf::from)).collect::<Vec<_>>())
@@ -165,13 +165,11 @@ impl Containerd {
 
     /// Returns the changes that take containerd back to `stage`.
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
-        let mut changes = Vec::new();
+        let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
         for path in journal.with_edited(Reader::Containerd, self.files(&self.dump()?)?) {
             let (Some(before), mut file) = load(&path)? else { continue };
             let after = match journal.history(Reader::Containerd, &path) {
-                Some(history) if stage == Stage::Absent && history.is_restorable(Some(&before)) => {
-                    history.original.clone()
-                }
+                Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
                 history => {
                     let original = history.map_or(Some(&*before), |history| history.original.as_deref());
                     settings::remove(&mut file, &Document::parse(original.unwrap_or(EMPTY))?, stage)?;
@@ -291,7 +289,7 @@ fn command(service: &Service) -> Command {
     command
 }
 
-fn load(path: &Path) -> Result<(Option<String>, Document)> {
+pub(crate) fn load(path: &Path) -> Result<(Option<String>, Document)> {
     let text = journal::read(path)?;
     let file = Document::parse(text.as_deref().unwrap_or(EMPTY));
     Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))

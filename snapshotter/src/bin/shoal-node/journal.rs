@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
 /// A directory, so that the lock leaves no file behind.
 const LOCK: &str = "/run";
+/// The ending of a file that is being written. It keeps the file out of containerd's and kubelet's drop-ins.
+const DRAFT: &str = "shoal-new";
 
 /// Excludes other runs until it is dropped.
 #[derive(Debug)]
@@ -42,6 +44,8 @@ impl Lock {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Reader {
     Containerd,
+    /// containerd too, but at each pull: its `hosts.toml` files.
+    Hosts,
     Kubelet,
     Snapshotter,
 }
@@ -80,7 +84,11 @@ pub(crate) struct History {
 impl History {
     /// Whether `original` can return as it is: the file has no other edits, and it had nothing of ours.
     pub(crate) fn is_restorable(&self, current: Option<&str>) -> bool {
-        current.is_some_and(|text| self.derived.contains(text)) && !is_configured(self.original.as_deref())
+        current.is_some_and(|text| self.has_written(text)) && !is_configured(self.original.as_deref())
+    }
+
+    pub(crate) fn has_written(&self, text: &str) -> bool {
+        self.derived.contains(text)
     }
 }
 
@@ -95,6 +103,16 @@ pub(crate) struct Retirement {
     pub(crate) remove: Vec<PathBuf>,
 }
 
+/// What is known of containerd's pulls through the mirror.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Pulls {
+    /// The edits that have set `config_path`, oldest first.
+    pub(crate) config: Vec<Change>,
+    /// The chart's mirror outlives the snapshotter, so a retirement leaves them, and this journal.
+    pub(crate) are_the_charts: bool,
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Journal {
@@ -103,6 +121,9 @@ pub(crate) struct Journal {
     files: BTreeMap<Reader, BTreeMap<PathBuf, History>>,
     pending: BTreeMap<Reader, Vec<Change>>,
     pub(crate) retirement: Retirement,
+    pub(crate) pulls: Pulls,
+    /// Those that were made for a `hosts.toml`. Even an empty one hides `_default`.
+    pub(crate) directories: BTreeSet<PathBuf>,
 }
 
 impl Journal {
@@ -149,6 +170,10 @@ impl Journal {
             if is_derived || history.original == change.before {
                 history.derived.extend(change.after.clone().filter(|text| Some(text) != history.original.as_ref()));
             }
+            if reader == Reader::Hosts {
+                let missing = change.path.ancestors().skip(1).take_while(|directory| !directory.exists());
+                self.directories.extend(missing.map(Path::to_owned));
+            }
             self.pending.entry(reader).or_default().push(change.clone());
             self.save()?;
             replace(&change.path, change.after.as_deref(), 0o644)?;
@@ -167,10 +192,37 @@ impl Journal {
         Ok(())
     }
 
+    /// Removes those of `directories` that are empty, apart from what a killed run was writing.
+    pub(crate) fn remove_empty_directories(&mut self) -> Result<()> {
+        for directory in self.directories.clone().iter().rev() {
+            let remove = || {
+                for entry in fs::read_dir(directory)? {
+                    Some(entry?.path()).filter(|path| is_draft(path)).map_or(Ok(()), fs::remove_file)?;
+                }
+                fs::remove_dir(directory)
+            };
+            match remove() {
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(error).with_context(|| format!("removing {}", directory.display()));
+                }
+                _ => {
+                    self.directories.remove(directory);
+                    self.save()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Notes that the service runs with its files as they are.
     pub(crate) fn settle(&mut self, reader: Reader) -> Result<()> {
         if self.pending.remove(&reader).is_some() { self.save() } else { Ok(()) }
     }
+}
+
+pub(crate) fn is_draft(path: &Path) -> bool {
+    path.extension() == Some(DRAFT.as_ref())
 }
 
 /// Reads a file as it is, with its byte order mark; `None` if it does not exist.
@@ -193,8 +245,7 @@ pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> 
         let directory = path.parent().unwrap_or(Path::new("/"));
         let Some(text) = text else { return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all()) };
         fs::create_dir_all(directory)?;
-        // The ending keeps it out of containerd's and kubelet's drop-ins.
-        let temporary = path.with_extension("shoal-new");
+        let temporary = path.with_extension(DRAFT);
         let mut file = private::options().write(true).create(true).truncate(true).open(&temporary)?;
         let mut fill = || {
             let old = fs::metadata(&path).ok();

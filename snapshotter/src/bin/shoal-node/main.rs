@@ -22,6 +22,7 @@ mod install;
 mod journal;
 mod kubelet;
 mod pod;
+mod pulls;
 mod purge;
 mod retire;
 mod service;
@@ -62,6 +63,8 @@ enum Command {
     Install(install::Options),
     /// Let the snapshotter use the layers that overlayfs has unpacked
     Adopt,
+    /// Send containerd's own pulls through the mirror, from some registries or from all
+    Mirror(pulls::Options),
     /// Return to overlayfs, and remove Shoal once its last container has gone
     Retire(retire::Options),
     /// Check the node, and print each problem with its fix
@@ -115,6 +118,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Install(options) => install::run(&node, &options).await,
         Command::Pod(command) => pod::run(command, node.containerd).await,
         Command::Adopt => adopt::run(&node).await,
+        Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Retire(options) => retire::run(&node, &options).await,
         Command::Doctor(options) => doctor::run(&node, &options).await,
     }

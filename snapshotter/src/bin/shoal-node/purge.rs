@@ -84,12 +84,11 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
     service::retry(Duration::from_secs(30), |_| true, are_gone).await
 }
 
-/// Deletes the state, the configuration, the programs and the `extra` directories.
-pub(crate) fn delete(extra: &[PathBuf]) -> Result<()> {
-    for directory in extra.iter().map(PathBuf::as_path).chain(STATE.map(Path::new)) {
+/// Deletes the state, the configuration, the programs, the `extra` directories and that of the `journal`.
+pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> {
+    for directory in extra.iter().map(PathBuf::as_path).chain(STATE.map(Path::new)).chain(journal.as_deref()) {
         remove_tree(directory)?;
     }
-    remove_tree(Path::new(journal::DIRECTORY))?;
     if Path::new(DEBIAN).exists() {
         service::output(Command::new("dpkg").args(["--purge", "shoal"]))?;
         return retire::unschedule();

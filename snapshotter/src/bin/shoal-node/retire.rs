@@ -16,6 +16,7 @@ use crate::containerd::Containerd;
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
 use crate::kubelet::{self, Kubelet};
+use crate::pulls::{Plan, Selection};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::{Node, purge};
@@ -223,9 +224,15 @@ async fn finish(node: &Node) -> Result<()> {
                 tokio::time::sleep(POLL).await;
                 continue;
             }
+            if !journal.pulls.are_the_charts {
+                let may_configure = !journal.retirement.no_containerd;
+                let plan = Plan::new(&Selection::default(), Some((&containerd, &containerd.dump()?)), &journal)?;
+                plan.apply(&mut journal, may_configure).await?.inspect(|step| say!("{step}"));
+            }
             purge::stop(&snapshotter.root).await?;
         }
-        purge::delete(&journal.retirement.remove)?;
+        let state = (!journal.pulls.are_the_charts).then(|| journal::DIRECTORY.into());
+        purge::delete(&journal.retirement.remove, state)?;
         say!("Shoal is removed");
         return Ok(());
     }

@@ -3,6 +3,7 @@
 use nydus_test_support::needs::{Need, met, program};
 
 use super::*;
+use crate::pulls::config_path::{self, ConfigPath};
 
 const SAMPLE: &str = include_str!("../../../../../config/containerd.toml");
 const DEBIAN: &str = r#"version = 2
@@ -261,5 +262,63 @@ fn patterns_match_as_in_go() {
     ];
     for (pattern, name, expected) in table {
         assert_eq!(matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+    }
+}
+
+impl Fixture {
+    /// Sets `config_path`, and returns the changes.
+    fn set_config_path(&mut self) -> Result<Vec<Change>> {
+        let dump = self.containerd.dump()?;
+        let changes = ConfigPath::of(Some((&self.containerd, &dump))).additions(&self.containerd, &dump)?;
+        self.journal.apply(Reader::Containerd, &changes)?;
+        Ok(changes)
+    }
+
+    fn unset_config_path(&mut self, made: &[Change]) {
+        let changes = config_path::removals(made).expect("planned");
+        self.journal.apply(Reader::Containerd, &changes).expect("written");
+    }
+}
+
+#[test]
+fn config_path_takes_effect_and_leaves_later_edits() {
+    const ACCOUNT: &str =
+        "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.configs.r.auth]\nusername = 'u'\n";
+    for mut node in all() {
+        let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
+        for text in [&*default, DEBIAN, DOTTED, VERSION_1, ACCOUNT] {
+            node.write("config.toml", text);
+            let made = node.set_config_path().expect("planned");
+            let (dump, version) = (node.install(), node.containerd.version);
+            assert!(!config_path::is_missing(&dump), "{version:?}:\n{}", node.read("config.toml"));
+            let transfer = dump.0.string(&["plugins", "io.containerd.transfer.v1.local", "config_path"]);
+            assert!(text == VERSION_1 || transfer != Some(""), "{version:?}:\n{}", node.read("config.toml"));
+            assert_eq!(node.set_config_path().expect("planned"), []);
+            node.unset_config_path(&made);
+            let dump = node.containerd.dump().expect("accepted");
+            assert!(config_path::is_missing(&dump) && dump.stage() == Stage::Selected);
+            node.retire();
+            assert_eq!(node.read("config.toml"), text, "{version:?}");
+        }
+    }
+}
+
+#[test]
+fn config_path_is_refused_beside_older_settings() {
+    for mut node in all() {
+        for (table, key) in
+            [("mirrors.\"r.example\"", "endpoint = ['https://m']"), ("configs.\"r.example\".tls", "ca_file = '/ca'")]
+        {
+            node.write(
+                "config.toml",
+                &format!("{EMPTY}[plugins.'io.containerd.grpc.v1.cri'.registry.{table}]\n{key}\n"),
+            );
+            // containerd 2.x has dropped the second, and reads the file without it.
+            if node.containerd.dump().expect("accepted").0.text().contains(key.split(' ').next().expect("a key")) {
+                assert!(format!("{:#}", node.set_config_path().expect_err("refused")).contains(table));
+            } else {
+                assert!(node.containerd.version.0 > 1 && table.ends_with("tls"));
+            }
+        }
     }
 }

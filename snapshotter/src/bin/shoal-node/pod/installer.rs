@@ -1,6 +1,5 @@
 //! The installer's pod. Its start brings the node into the wanted state, and its end changes nothing.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -60,7 +59,10 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
 }
 
 fn set_up(settings: &Settings, node: &str) -> Result<()> {
-    pulls::mirror(Path::new("/etc"), &settings.mirrored_pulls)?;
+    // Pods run without it, and `find_drift` keeps this one from becoming ready.
+    if let Err(error) = pulls::set(&settings.pulls(), &settings.containerd) {
+        say!("{}", text::report(&*error));
+    }
     match &settings.snapshotter {
         Some(snapshotter) => package::install(snapshotter, &settings.containerd, node),
         None => package::retire(&settings.containerd, host::state("package")),
@@ -69,7 +71,7 @@ fn set_up(settings: &Settings, node: &str) -> Result<()> {
 
 /// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the node.
 pub(super) fn leave(containerd: &Containerd) -> Result<()> {
-    pulls::mirror(Path::new("/etc"), &BTreeMap::new())?;
+    pulls::remove(containerd)?;
     files::remove(&host::state("kubeconfig"))?;
     mirror::remove()?;
     package::retire(containerd, host::state(""))
@@ -97,12 +99,12 @@ async fn check(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Only reports it: to restart containerd after each run of a configuration manager would harm more.
+/// Renews each `hosts.toml`, but only reports the rest: to restart containerd after each run of a configuration manager would harm more.
 async fn find_drift(settings: &Settings) -> Option<String> {
     let settings = Some(settings.clone()).filter(|settings| settings.containerd.configure)?;
     let compare = move || {
-        if !settings.mirrored_pulls.is_empty() {
-            pulls::check(&settings.containerd)?;
+        if !settings.pulls().is_empty() {
+            pulls::set(&settings.pulls(), &Containerd { configure: false, ..settings.containerd.clone() })?;
         }
         settings.snapshotter.map_or(Ok(()), |snapshotter| package::check_files(&snapshotter, &settings.containerd))
     };

@@ -25,7 +25,7 @@ const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 const CONFIGURATION: &str = "/etc/nydus";
 /// Begins each TOML file, and tells the chart's installation from one by hand.
-pub(super) const HEADER: &str = "# Written by Shoal's Helm chart. Change its values, not this file.\n";
+pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its values, not this file.\n";
 /// The configuration that was last installed. It is missing while an installation is under way, and `purge` deletes it.
 const INSTALLED: &str = "/etc/nydus/chart.json";
 /// The snapshotter's root below containerd's.

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::pulls::Selection;
 use crate::service::Service;
 use crate::settings::Dump;
 
@@ -30,6 +31,9 @@ pub(super) struct Settings {
     pub(super) mirror_directory: PathBuf,
     /// The URL of each registry that containerd pulls from through the mirror.
     pub(super) mirrored_pulls: BTreeMap<String, String>,
+    /// It pulls from all others through the mirror too.
+    #[serde(default)]
+    pub(super) mirrors_all_pulls: bool,
     /// The key of the taint to lift.
     pub(super) taint: Option<String>,
 }
@@ -54,6 +58,11 @@ pub(super) struct Snapshotter {
 impl Settings {
     pub(super) fn load() -> Result<Self> {
         read("node.json")
+    }
+
+    pub(super) fn pulls(&self) -> Selection {
+        let named = self.mirrored_pulls.iter().map(|(name, url)| (name.clone(), Some(url.clone()))).collect();
+        Selection { all: self.mirrors_all_pulls, named, ..Selection::default() }
     }
 }
 

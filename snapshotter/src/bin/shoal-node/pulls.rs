@@ -1,0 +1,178 @@
+//! `mirror`: sends containerd's own pulls through the mirror, and undoes that. The chart's installer does the same.
+
+pub(crate) mod config_path;
+mod folders;
+mod hosts_file;
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use self::config_path::ConfigPath;
+use crate::Node;
+use crate::containerd::Containerd;
+use crate::install::NO_CHANGE;
+use crate::journal::{self, Change, Journal, Lock, Reader};
+use crate::settings::Dump;
+
+/// The mirror's default `listen`.
+const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4001));
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true))]
+pub(crate) struct Options {
+    /// The registries, as in the names of images. They replace those of an earlier run
+    #[arg(value_name = "HOST[:PORT]", group = "selection", value_parser = registry_name)]
+    registries: Vec<String>,
+    /// Every registry
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// No registry: restore containerd's files
+    #[arg(long, group = "selection")]
+    off: bool,
+    /// The mirror's `listen`
+    #[arg(long, value_name = "IP:PORT", default_value_t = ADDRESS)]
+    address: SocketAddr,
+    /// Print the changes as a diff, and make none
+    #[arg(long)]
+    dry_run: bool,
+    /// Write each hosts.toml, but neither edit containerd's configuration nor restart it: print the changes that it needs
+    #[arg(long)]
+    no_containerd: bool,
+}
+
+/// The name becomes that of a folder.
+fn registry_name(text: &str) -> Result<String, &'static str> {
+    let is_name = text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte));
+    if is_name { Ok(text.to_owned()) } else { Err("give a host and an optional port, or --all") }
+}
+
+/// The pulls that go through the mirror. The default is none.
+#[derive(Debug, Clone)]
+pub(crate) struct Selection {
+    pub(crate) all: bool,
+    /// Each with the URL that containerd gets for it, if it has no `hosts.toml` yet.
+    pub(crate) named: BTreeMap<String, Option<String>>,
+    pub(crate) mirror: SocketAddr,
+}
+
+impl Default for Selection {
+    fn default() -> Self {
+        Self { all: false, named: BTreeMap::new(), mirror: ADDRESS }
+    }
+}
+
+impl Selection {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.all && self.named.is_empty()
+    }
+}
+
+pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
+    let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
+    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let containerd = Containerd::find(node).await?;
+    containerd.check_version()?;
+    let named = options.registries.iter().map(|name| (name.clone(), None)).collect();
+    let selection = Selection { all: options.all, named, mirror: options.address };
+    let plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
+    if options.dry_run {
+        let diffs: String = plan.config.iter().chain(&plan.hosts).map(Change::diff).collect();
+        say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
+        return Ok(());
+    }
+    match plan.apply(&mut journal, !options.no_containerd).await? {
+        Some(step) => {
+            say!("{step}");
+            ensure!(options.no_containerd, "containerd is not configured yet");
+        }
+        None if options.off => say!("containerd pulls as it did before"),
+        None => say!("containerd pulls through the mirror at {}", options.address),
+    }
+    Ok(())
+}
+
+/// The changes that bring a node to a [`Selection`], from any earlier one.
+#[derive(Debug)]
+pub(crate) struct Plan<'a> {
+    containerd: Option<&'a Containerd>,
+    is_undo: bool,
+    hosts: Vec<Change>,
+    /// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
+    hosts_journal: Journal,
+    config: Vec<Change>,
+}
+
+impl<'a> Plan<'a> {
+    /// Without a containerd to inspect, it is taken to read the usual directories.
+    pub(crate) fn new(
+        selection: &Selection,
+        containerd: Option<(&'a Containerd, &Dump)>,
+        journal: &Journal,
+    ) -> Result<Self> {
+        let (is_undo, setting) = (selection.is_empty(), ConfigPath::of(containerd));
+        let config = match containerd {
+            None => Vec::new(),
+            Some(_) if is_undo => config_path::removals(&journal.pulls.config)?,
+            Some((containerd, dump)) => setting.additions(containerd, dump)?,
+        };
+        let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
+        let hosts = folders::changes(&setting.directories(), selection, &mut hosts_journal)?;
+        Ok(Self { containerd: containerd.map(|found| found.0), is_undo, hosts, hosts_journal, config })
+    }
+
+    /// Makes all changes or none. Returns what the operator has to do, if CRI needs a change that may not be made here.
+    pub(crate) async fn apply(mut self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {
+        let mut outcome = self.hosts_journal.apply(Reader::Hosts, &self.hosts).map(|()| None);
+        if outcome.is_ok() {
+            outcome = self.configure(journal, may_configure).await;
+        }
+        if outcome.is_err() {
+            self.hosts_journal.roll_back(Reader::Hosts)?;
+        }
+        self.hosts_journal.remove_empty_directories()?;
+        self.hosts_journal.settle(Reader::Hosts)?;
+        outcome
+    }
+
+    async fn configure(&self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {
+        let Some(containerd) = self.containerd else { return Ok(None) };
+        let needs_restart = config_path::concerns_cri(&self.config)?;
+        let by_request = (!may_configure).then(|| "make these changes, and restart containerd".to_owned());
+        if let Some(step) = containerd.manual_step().or(by_request) {
+            let diffs: String = self.config.iter().map(Change::diff).collect();
+            return Ok(needs_restart.then(|| format!("{diffs}{step}")));
+        }
+        let earlier = journal.pulls.config.clone();
+        let was_killed = !earlier.is_empty() && journal.is_pending(Reader::Containerd);
+        let mut outcome = Ok(());
+        if was_killed || !self.config.is_empty() {
+            let check = |dump: &Dump| {
+                ensure!(
+                    self.is_undo || !config_path::is_missing(dump),
+                    "containerd does not take CRI's config_path from its files: set that by hand"
+                );
+                Ok(())
+            };
+            let new = self.config.iter().filter(|change| !self.is_undo && !earlier.contains(change));
+            journal.pulls.config.extend(new.cloned());
+            let steps = containerd.transaction(journal, async |edits| {
+                edits.journal.apply(Reader::Containerd, &self.config)?;
+                edits.apply(&[], needs_restart, check).await
+            });
+            outcome = steps.await;
+        }
+        let kept = match outcome {
+            Ok(()) if self.is_undo => Vec::new(),
+            Ok(()) => return Ok(None),
+            Err(_) => earlier,
+        };
+        if std::mem::replace(&mut journal.pulls.config, kept) != journal.pulls.config {
+            journal.save()?;
+        }
+        outcome.map(|()| None)
+    }
+}

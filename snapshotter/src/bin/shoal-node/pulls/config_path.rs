@@ -1,0 +1,142 @@
+//! `config_path`, by which CRI and the transfer service find each `hosts.toml`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use toml_edit::Item;
+
+use crate::containerd::{self, Containerd};
+use crate::document::Document;
+use crate::journal::{self, Change};
+use crate::settings::Dump;
+
+const DIRECTORY: &str = "/etc/containerd/certs.d";
+/// Without a `config_path`, containerd 2.2 and newer read this one too.
+const DOCKER_DIRECTORY: &str = "/etc/docker/certs.d";
+
+type Key = &'static [&'static str];
+
+/// CRI's key in files of version 1, of version 2, and of later ones.
+const CRI: [Key; 3] = [
+    &["plugins", "cri", "registry", "config_path"],
+    &["plugins", "io.containerd.grpc.v1.cri", "registry", "config_path"],
+    &["plugins", "io.containerd.cri.v1.images", "registry", "config_path"],
+];
+const TRANSFER: Key = &["plugins", "io.containerd.transfer.v1.local", "config_path"];
+
+/// Returns CRI's key in force, and its value; `None` if CRI is disabled.
+fn in_force(Dump(dump): &Dump) -> Option<(Key, &str)> {
+    CRI.into_iter().rev().find_map(|key| Some((key, dump.string(key)?)))
+}
+
+pub(crate) fn is_missing(dump: &Dump) -> bool {
+    in_force(dump).is_some_and(|(_, value)| value.is_empty())
+}
+
+/// The operator's value, or else the one to set: directories, separated by colons.
+#[derive(Debug)]
+pub(crate) struct ConfigPath(String);
+
+impl ConfigPath {
+    pub(crate) fn of(containerd: Option<(&Containerd, &Dump)>) -> Self {
+        let both = format!("{DIRECTORY}:{DOCKER_DIRECTORY}");
+        let Some((containerd, dump)) = containerd else { return Self(both) };
+        Self(match in_force(dump) {
+            Some((_, value)) if !value.trim_matches(':').is_empty() => value.into(),
+            _ if containerd.version >= (2, 2) && Path::new(DOCKER_DIRECTORY).exists() => both,
+            _ => DIRECTORY.into(),
+        })
+    }
+
+    /// Returns at least one.
+    pub(crate) fn directories(&self) -> Vec<PathBuf> {
+        self.0.split(':').filter(|directory| !directory.is_empty()).map(PathBuf::from).collect()
+    }
+
+    /// Returns the changes that set it where it is empty.
+    pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump) -> Result<Vec<Change>> {
+        refuse_older_settings(dump).with_context(|| format!("{} is left as it is", containerd.config.display()))?;
+        let paths = containerd.files(dump)?;
+        let (texts, mut files): (Vec<_>, Vec<_>) =
+            paths.iter().map(|path| containerd::load(path)).collect::<Result<_>>()?;
+        let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
+        let is_old = containerd.version.0 == 1;
+        // On containerd 1.x an import replaces a plugin's whole section.
+        let owner = |files: &[Document], key: Key| {
+            files.iter().rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
+        };
+        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_missing(dump)) {
+            // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of version 1.
+            let is_wanted = of_version == version.clamp(1, 3) || (version, of_version, is_old) == (1, 3, false);
+            if let Some(index) = owner(&files, key).filter(|_| is_wanted || !is_old).or(is_wanted.then_some(0)) {
+                files[index].set(key, self.0.as_str().into())?;
+            }
+        }
+        if version > 1 && dump.0.string(TRANSFER) == Some("") {
+            let (index, first) = (owner(&files, TRANSFER).unwrap_or(0), &self.directories()[0]);
+            files[index].set(TRANSFER, (&*first.to_string_lossy()).into())?;
+        }
+        let edits = paths.iter().zip(texts).zip(files);
+        let edits = edits.filter(|((_, before), file)| before.is_some() || file.get(&["plugins"]).is_some());
+        Ok(edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect())
+    }
+}
+
+/// CRI does not load with these beside a `config_path`.
+fn refuse_older_settings(dump: &Dump) -> Result<()> {
+    let Some((key, "")) = in_force(dump) else { return Ok(()) };
+    let entries = |name| {
+        let table = dump.0.get(&[&key[..3], &[name]].concat()).and_then(Item::as_table_like);
+        table.into_iter().flat_map(|table| table.iter())
+    };
+    let mirrors = entries("mirrors").map(|(host, _)| format!("registry.mirrors.{host:?}"));
+    let tls = entries("configs").filter(|(_, config)| config.get("tls").is_some());
+    let found: Vec<_> = mirrors.chain(tls.map(|(host, _)| format!("registry.configs.{host:?}.tls"))).collect();
+    ensure!(
+        found.is_empty(),
+        "CRI does not start with config_path beside {}: move each to {DIRECTORY}/HOST/hosts.toml, and try again",
+        found.join(", ")
+    );
+    Ok(())
+}
+
+fn parse(text: &Option<String>) -> Result<Document> {
+    Document::parse(text.as_deref().unwrap_or_default())
+}
+
+/// Returns the changes that undo those that were `made`, and keep later edits.
+pub(crate) fn removals(made: &[Change]) -> Result<Vec<Change>> {
+    let mut texts = BTreeMap::new();
+    for change in made.iter().rev() {
+        let found = journal::read(&change.path)?;
+        let (_, text) = texts.entry(&change.path).or_insert((found.clone(), found));
+        if *text == change.after {
+            text.clone_from(&change.before);
+        } else if text.is_some() {
+            let (mut file, before, after) = (parse(text)?, parse(&change.before)?, parse(&change.after)?);
+            for key in CRI.into_iter().chain([TRANSFER]) {
+                if after.string(key) != before.string(key) && after.string(key) == file.string(key) {
+                    match before.get(key).and_then(Item::as_value) {
+                        Some(old) => file.set(key, old.clone())?,
+                        None => file.remove(key),
+                    }
+                    file.prune(&key[..key.len() - 1], Some(&before));
+                }
+            }
+            *text = Some(file.text());
+        }
+    }
+    Ok(texts.into_iter().filter_map(|(path, (before, after))| Change::new(path, before, after)).collect())
+}
+
+/// Whether CRI's key changes. The other is worth no restart: CRI and `ctr` pass their own directory to the transfer service.
+pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
+    for change in changes {
+        let (before, after) = (parse(&change.before)?, parse(&change.after)?);
+        if CRI.into_iter().any(|key| before.string(key) != after.string(key)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

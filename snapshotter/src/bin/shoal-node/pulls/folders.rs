@@ -1,0 +1,168 @@
+//! Which `hosts.toml` gets the mirror.
+//!
+//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and `_default`. It reads
+//! the certificates there only if there is no `hosts.toml`. So a new file repeats all that it hides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context, Result};
+use nydus_registry::input;
+use toml::{Table, Value};
+
+use super::{Selection, hosts_file};
+use crate::journal::{self, Change, Journal, Reader};
+use crate::pod::HEADER as CHART_HEADER;
+
+const FILE: &str = "hosts.toml";
+const DEFAULT: &str = "_default";
+/// Begins a file where there was none.
+const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
+
+/// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of `directories`.
+pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &mut Journal) -> Result<Vec<Change>> {
+    let mut folders = Vec::new();
+    for directory in directories {
+        folders.extend(list(directory)?.into_iter().filter(|path| path.is_dir()));
+    }
+    let files = folders.iter().map(|folder| real(&folder.join(FILE))).collect();
+    let originals = originals(&journal.with_edited(Reader::Hosts, files), journal)?;
+    let operators = Operators { directories, originals, journal };
+
+    let mut names = selection.named.clone();
+    if selection.all {
+        for folder in &folders {
+            if operators.has(folder)? {
+                names.entry(host_of(folder)).or_default();
+            }
+        }
+        names.entry(DEFAULT.into()).or_default();
+    }
+    let mut wanted = operators.originals.clone();
+    for (name, server) in &names {
+        let source = operators.folder_of(name)?;
+        let own = source.as_ref().filter(|source| source.starts_with(&directories[0]) && host_of(source) == *name);
+        let path = real(&own.cloned().unwrap_or_else(|| directories[0].join(name)).join(FILE));
+        let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
+        let text = source.as_deref().map(|source| operators.text(source)).transpose()?.flatten();
+        defaults.extend(server.clone().filter(|_| text.is_none()).map(|url| ("server".to_owned(), url.into())));
+        let edit = || {
+            let text = match text.zip(source.as_ref()) {
+                Some((text, _)) if own.is_some() => text,
+                Some((text, source)) => HEADER.to_owned() + &hosts_file::with_absolute_paths(&text, source)?,
+                // Outside the mirror's lines, so that they stay if the operator makes the file their own.
+                None => HEADER.to_owned() + &hosts_file::lines(&defaults),
+            };
+            hosts_file::with_mirror(&text, selection.mirror, defaults)
+        };
+        let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
+        let context =
+            || format!("adding the mirror to {}, which must be TOML with [host.\"URL\"] tables", file.display());
+        wanted.insert(path, Some(edit().with_context(context)?));
+    }
+
+    let mut changes = Vec::new();
+    for (path, after) in wanted {
+        changes.extend(Change::new(&path, journal::read(&path)?, after));
+    }
+    // `_default` comes last and goes first, so that after a kill it hides no folder of a later directory.
+    changes.sort_by_key(|change| change.path.ends_with("_default/hosts.toml") == change.after.is_some());
+    Ok(changes)
+}
+
+/// Returns, for those of `files` that have something of ours, the text without it; `None` if the whole file is ours.
+fn originals(files: &[PathBuf], journal: &mut Journal) -> Result<BTreeMap<PathBuf, Option<String>>> {
+    let mut originals = BTreeMap::new();
+    for path in files.iter().filter(|path| path.is_file()) {
+        // The files of others need not be UTF-8.
+        let bytes = input::read(path, input::MAX_CONFIG).with_context(|| format!("reading {}", path.display()))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let generated = text.strip_prefix(HEADER).or(text.strip_prefix(CHART_HEADER));
+        let is_unedited = journal.history(Reader::Hosts, path).map(|history| history.has_written(&text));
+        let original = match (generated, is_unedited) {
+            // Of a chart that kept no journal.
+            (Some(_), None) => {
+                journal.directories.extend(path.ancestors().skip(1).take(2).map(Path::to_owned));
+                None
+            }
+            (Some(_), Some(true)) => None,
+            (Some(edited), Some(false)) => Some(hosts_file::without_mirror(edited)),
+            (None, _) if text.contains(hosts_file::BEGIN) => Some(hosts_file::without_mirror(&text)),
+            (None, _) => continue,
+        };
+        originals.insert(path.clone(), original);
+    }
+    Ok(originals)
+}
+
+/// The directories as they would be without our changes.
+struct Operators<'a> {
+    directories: &'a [PathBuf],
+    originals: BTreeMap<PathBuf, Option<String>>,
+    journal: &'a Journal,
+}
+
+impl Operators<'_> {
+    fn has(&self, folder: &Path) -> Result<bool> {
+        let is_theirs = |path: &PathBuf| self.originals.get(&real(path)) != Some(&None) && !journal::is_draft(path);
+        Ok(folder.is_dir()
+            && (!self.journal.directories.contains(&real(folder)) || list(folder)?.iter().any(is_theirs)))
+    }
+
+    /// Returns the folder that containerd would read for a registry.
+    fn folder_of(&self, name: &str) -> Result<Option<PathBuf>> {
+        let portable = name.rsplit_once(':').map_or(name.to_owned(), |(host, port)| format!("{host}_{port}_"));
+        for folder in self.directories.iter().flat_map(|root| [&portable, name, DEFAULT].map(|name| root.join(name))) {
+            if self.has(&folder)? {
+                return Ok(Some(folder));
+            }
+        }
+        Ok(None)
+    }
+
+    fn text(&self, folder: &Path) -> Result<Option<String>> {
+        let path = real(&folder.join(FILE));
+        self.originals.get(&path).map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
+    }
+}
+
+/// Returns the name of a folder, with a port after a colon.
+fn host_of(folder: &Path) -> String {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let with_port = name.strip_suffix('_').and_then(|name| name.rsplit_once('_'));
+    with_port.map_or(name.to_string(), |(host, port)| format!("{host}:{port}"))
+}
+
+/// Returns the keys that stand for the certificates in a folder.
+fn certificates(folder: &Path) -> Result<Table> {
+    let files = list(folder)?;
+    let ending =
+        |end: &'static str| files.iter().filter(move |path| path.is_file() && path.extension() == Some(end.as_ref()));
+    let text = |path: &PathBuf| Value::from(&*path.to_string_lossy());
+    let pair = |certificate: &PathBuf| {
+        let key = files.get(&certificate.with_extension("key")).unwrap_or(certificate);
+        Value::Array(vec![text(certificate), text(key)])
+    };
+    let keys: [(_, Vec<_>); 2] =
+        [("ca", ending("crt").map(text).collect()), ("client", ending("cert").map(pair).collect())];
+    Ok(keys.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key.into(), list.into())).collect())
+}
+
+fn list(directory: &Path) -> Result<BTreeSet<PathBuf>> {
+    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+        other => other.with_context(|| format!("listing {}", directory.display())),
+    }
+}
+
+/// Resolves links in the part of a path that exists, so that a file with two names is changed once.
+fn real(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| match path.parent().zip(path.file_name()) {
+        Some((parent, name)) => real(parent).join(name),
+        None => path.to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,127 @@
+//! The text of one `hosts.toml`. All that is added stands between two comments, so taking it out leaves the bytes that were there.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::Result;
+use nydus_registry::text;
+use toml::{Table, Value};
+use toml_edit::{DocumentMut, Item, TableLike};
+
+pub(super) const BEGIN: &str = "# Begin of Shoal's mirror. shoal-node rewrites these lines.";
+const END: &str = "# End of Shoal's mirror.";
+
+/// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without hosts.
+pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -> Result<String> {
+    let (file, url) = (text::from_toml::<Table>(text)?, format!("http://{mirror}"));
+    let hosts = file.get("host").and_then(Value::as_table);
+    if hosts.is_some_and(|hosts| hosts.keys().any(|host| host.trim_end_matches('/') == url)) {
+        return Ok(text.to_owned());
+    }
+    // containerd 1.x takes a file without hosts for none, and so has read the certificates beside it.
+    defaults.retain(|key, _| hosts.is_none() && !file.contains_key(key));
+    let mut block = lines(&defaults);
+    // Without `resolve`, tags are looked up where they were before.
+    block += &format!("[host.\"{url}\"]\ncapabilities = [\"pull\"]\n");
+
+    // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
+    let sections = hosts.into_iter().flat_map(Table::values).filter_map(Value::as_table).chain([&file, &defaults]);
+    let authorities = sections.filter_map(|section| section.get("ca"));
+    let authorities: Vec<_> = authorities.flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()])).collect();
+    if !authorities.is_empty() {
+        block += &format!("ca = {}\n", Value::Array(authorities));
+    }
+
+    let (keys, tables) = text.split_at(first_table(text));
+    let edited = format!("{keys}\n{BEGIN}\n{block}{END}\n{tables}");
+    text::from_toml::<Table>(&edited)?;
+    Ok(edited)
+}
+
+pub(super) fn lines(keys: &Table) -> String {
+    keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
+}
+
+/// Returns the offset of the first header, or the end.
+fn first_table(text: &str) -> usize {
+    let mut starts = [0].into_iter().chain(text.match_indices('\n').map(|(at, _)| at + 1));
+    // A line in a list may begin with a bracket too.
+    let is_header = |at: &usize| {
+        text[*at..].trim_start_matches([' ', '\t']).starts_with('[') && text::from_toml::<Table>(&text[..*at]).is_ok()
+    };
+    starts.find(is_header).unwrap_or(text.len())
+}
+
+pub(super) fn without_mirror(text: &str) -> String {
+    let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
+    let Some((before, after)) = parts else { return text.to_owned() };
+    let after = after.strip_prefix("\r\n").or(after.strip_prefix('\n')).unwrap_or(after);
+    // The line end before the block is ours, unless it has come to separate two lines.
+    let own = before.strip_suffix('\n').filter(|own| own.is_empty() || own.ends_with('\n') || after.is_empty());
+    [own.unwrap_or(before), after].concat()
+}
+
+/// Returns the text of a file in `folder` for use in another folder.
+pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
+    fn resolve(value: &mut toml_edit::Value, folder: &Path) {
+        if let Some(list) = value.as_array_mut() {
+            list.iter_mut().for_each(|value| resolve(value, folder));
+        } else if let Some(path) = value.as_str().filter(|path| !path.is_empty()) {
+            *value = (&*folder.join(path).to_string_lossy()).into();
+        }
+    }
+    let resolve_all = |section: &mut dyn TableLike| {
+        let paths = section.iter_mut().filter(|(key, _)| ["ca", "client"].contains(&key.get()));
+        paths.filter_map(|(_, item)| item.as_value_mut()).for_each(|value| resolve(value, folder));
+    };
+    // The message of this parser does not quote the file, which may hold a password.
+    text::from_toml::<Table>(text)?;
+    let mut file: DocumentMut = text.parse()?;
+    resolve_all(file.as_table_mut());
+    if let Some(hosts) = file.as_table_mut().get_mut("host").and_then(Item::as_table_like_mut) {
+        hosts.iter_mut().filter_map(|(_, host)| host.as_table_like_mut()).for_each(resolve_all);
+    }
+    Ok(file.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ADDRESS;
+    use super::*;
+
+    fn added(text: &str) -> Result<String> {
+        with_mirror(text, ADDRESS, Table::new())
+    }
+
+    #[test]
+    fn mirror_comes_first_and_leaves_no_byte() {
+        for text in [
+            "",
+            "server = 'https://r.example'",
+            "# Ours.\r\nserver = 'https://r.example'\r\n\r\n  [host.'https://m.example']\r\n",
+            "client = [\n  ['a.cert', 'a.key'],\n]\n[header]\nx = 'y'\n[host.'https://m.example']",
+            "[host]\n[host.'https://m.example']\nca = 'm.crt'\n",
+        ] {
+            let edited = added(text).unwrap();
+            assert!(edited.find("4001").unwrap() < edited.find("m.example").unwrap_or(usize::MAX), "{edited}");
+            let (mut new, mut old) = (edited.parse::<Table>().unwrap(), text.parse::<Table>().unwrap());
+            let mirror = new["host"].as_table_mut().unwrap().remove("http://127.0.0.1:4001").unwrap();
+            assert_eq!(mirror.get("ca").is_some(), text.contains("m.crt"));
+            old.entry("host").or_insert(Table::new().into());
+            assert_eq!(new, old);
+            assert_eq!(without_mirror(&edited), text);
+        }
+    }
+
+    #[test]
+    fn later_lines_stay_lines() {
+        assert_eq!(without_mirror(&(added("server = 'a'").unwrap() + "[host.b]\n")), "server = 'a'\n[host.b]\n");
+    }
+
+    #[test]
+    fn own_entry_is_kept_and_unusual_files_are_refused() {
+        let own = "[host.'http://127.0.0.1:4001/']\ncapabilities = ['pull', 'resolve']\n";
+        assert_eq!(added(own).unwrap(), own);
+        assert!(added("server = ").is_err() && added("host = { 'https://m.example' = {} }").is_err());
+    }
+}

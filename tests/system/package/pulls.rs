@@ -1,0 +1,80 @@
+//! `shoal-node mirror` and the chart's installer with a real containerd, on a node that has only the mirror.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::node::machine::Machine;
+use nydus_tests::process::{bin, run};
+
+use super::lifecycle::ensure_fails;
+use super::testbed::{APP, Testbed};
+
+const FILES: &str = "find /etc/containerd | sort; find /etc/containerd -type f | sort | xargs sha256sum";
+const STARTS: &str = "systemctl show --value -p InvocationID containerd";
+
+/// containerd fails to start while its file matches `/srv/rejects`.
+const PREPARE: &str = r#"
+mkdir -p /etc/systemd/system/containerd.service.d; touch rejects
+printf '[Service]\nExecStartPre=/bin/sh -c "! grep -f /srv/rejects /etc/containerd/config.toml"\n' >/etc/systemd/system/containerd.service.d/test.conf
+printf 'keep_free = "0%%"\n[[registry]]\nname = "registry.example.com"\nca_files = ["/etc/registry/ca.pem"]\n' >mirror.toml
+systemctl daemon-reload; systemctl restart containerd
+systemd-run --unit mirror nydus-p2p --config /srv/mirror.toml"#;
+
+/// From here on containerd trusts the registry only by the certificate in its folder.
+const OWN_FOLDER: &str = r#"
+mkdir -p /etc/containerd/certs.d/registry.example.com
+cp /etc/registry/ca.pem /etc/containerd/certs.d/registry.example.com/ca.crt
+head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle; cp bundle /etc/ssl/certs/ca-certificates.crt"#;
+
+/// What the chart runs for `snapshotter.enabled=false`.
+const INSTALLER: &str = r#"
+mkdir /etc/shoal
+echo '{"containerd": {"configure": true}, "mirrorDirectory": "/var/lib/shoal-mirror",
+  "mirroredPulls": {"registry.example.com": "https://registry.example.com"}}' >/etc/shoal/node.json
+systemd-run --unit installer shoal-node pod installer --node n1 --state present"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let node = &testbed.nodes[0];
+    if let Some(directory) = custom_binaries().last().and_then(|containerd| containerd.parent()) {
+        run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;
+    }
+    for name in ["shoal-node", "nydus-p2p"] {
+        std::fs::copy(bin(name)?, node.path("/usr/local/bin").join(name))?;
+    }
+    node.sh(PREPARE)?;
+    node.until("curl -fsS 127.0.0.1:4003/healthy")?;
+
+    let files = node.sh(FILES)?;
+    node.sh("echo config_path >rejects")?;
+    ensure_fails(node, "shoal-node mirror --all", "configuration was restored")?;
+    ensure!(node.sh(FILES)? == files);
+    node.sh(": >rejects; systemctl reset-failed; shoal-node mirror --all")?;
+    let starts = node.sh(STARTS)?;
+    node.sh("shoal-node mirror --all")?;
+    ensure!(node.sh(STARTS)? == starts, "containerd was restarted without a change");
+    ensure_mirrored(node, 1).await?;
+    node.sh("shoal-node mirror --off; systemctl reset-failed")?;
+    ensure!(node.sh(FILES)? == files);
+
+    node.sh(OWN_FOLDER)?;
+    let files = node.sh(FILES)?;
+    node.sh(INSTALLER)?;
+    node.until("test -e /run/shoal/ready")?;
+    ensure_mirrored(node, 2).await?;
+    node.sh("systemctl stop mirror")?;
+    node.cri().await?.pull(&format!("{APP}:3")).await?;
+    node.sh("systemctl stop installer; shoal-node pod leave; test ! -e /var/lib/shoal-node")?;
+    ensure!(node.sh(FILES)? == files);
+    Ok(())
+}
+
+async fn ensure_mirrored(node: &Machine, tag: u8) -> Result<()> {
+    let served = || node.sh("curl -fsS 127.0.0.1:4002/metrics | grep ^nydus_p2p_served_bytes_total");
+    let before = served()?;
+    node.cri().await?.pull(&format!("{APP}:{tag}")).await?;
+    ensure!(served()? != before, "containerd pulls past the mirror");
+    Ok(())
+}
