@@ -15,6 +15,8 @@ registries: []
 #    ca: |                                 # PEM, if the nodes' systems do not trust it
 #    skipVerify: false
 publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
+# true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/P2P.md first.
+anyRegistry: false
 
 # Hubs, indexes and file servers that pods reach through the mirror of their node. See docs/MODELS.md.
 sources: []

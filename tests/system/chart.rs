@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
     snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
-    startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,\
+    anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,\
     sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=https://hub.example,sources[0].lend.secret=token";
 
 fn has_helm() -> bool {
@@ -47,7 +47,19 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
         nydus_backend::mirror::ExtraConfig::load(file.path())?;
         ensure!(text.contains("pod_listen") == (values == EVERYTHING), "{text}");
         ensure!(config.registries.iter().any(|registry| registry.name == "images.example"), "{text}");
+        ensure!(config.registries.iter().any(|registry| registry.name == "*") == (values == EVERYTHING), "{text}");
         ensure!((config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn all_pulls_are_mirrored_only_on_request() -> Result<()> {
+    if has_helm() {
+        let (any, plain) = ("anyRegistry=true", "mirror.plainImages=true");
+        for (values, all) in [(any, false), (plain, false), (&format!("{any},{plain}"), true)] {
+            ensure!(file(&helm("template", values)?, "node.json")?["mirrorsAllPulls"] == all, "{values}");
+        }
     }
     Ok(())
 }

@@ -43,6 +43,9 @@ registry:
     skip_verify: {{ $registry.skipVerify | default false }}
     ca_files: [{{ if $registry.ca }}/etc/shoal/registry-ca.crt{{ end }}]
 {{- end }}
+{{- if .Values.anyRegistry }}
+  - name: "*"
+{{- end }}
 {{- with .Values.sources }}
 pod_listen: 0.0.0.0:4004
 source:
@@ -136,6 +139,7 @@ mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
   {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name $registry.url }}{{ end }}
 {{- end }}
 mirroredPulls: {{ toJson $pulls }}
+mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
 {{- if .Values.snapshotter.enabled }}
 snapshotter:
   kubelet: {{ .Values.snapshotter.kubeletEndpoint }}
