@@ -1,17 +1,19 @@
 //! `[[registry]] name = "*"`.
 //!
-//! Each test reruns in a network namespace, where one server has both an address that counts as public and those of loopback.
+//! Each test of a node reruns in a network namespace, where one server has both an address that counts as public and those of loopback.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
+use nydus_backend::http::{Pools, Proxy};
+use nydus_backend::registry::{Client, ClientOptions};
 use nydus_test_support::needs;
 
 use crate::authority::Authority;
 use crate::child;
 use crate::node::{Node, ask};
 use crate::registry::{Registry, blob, random_bytes};
-use crate::server::{Reply, Server, sample};
+use crate::server::{Reply, Server, digest, sample};
 
 /// Reserved for documentation.
 const PUBLIC: &str = "203.0.113.7";
@@ -98,6 +100,16 @@ async fn redirects_and_token_services_follow_the_rule() {
             let is_allowed = index == places.len() - 1;
             assert_eq!((status == 200, target.count(path) > 0), (is_allowed, is_allowed), "{kind} {place}: {status}");
         }
+    }
+}
+
+#[tokio::test]
+async fn proxy_is_not_asked() {
+    let proxy = Server::start(|_| Reply::new(403)).await;
+    for (pools, is_asked) in [(Pools::public_only(), false), (Pools::default(), true)] {
+        let options = ClientOptions { pools, proxy: Proxy::Url(proxy.url("")), ..ClientOptions::default() };
+        Client::new("r.invalid", options).unwrap().blob_range("a", &digest(b"x"), 0..1).await.unwrap_err();
+        assert_eq!(!proxy.seen().is_empty(), is_asked);
     }
 }
 

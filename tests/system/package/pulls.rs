@@ -27,6 +27,10 @@ mkdir -p /etc/containerd/certs.d/registry.example.com
 cp /etc/registry/ca.pem /etc/containerd/certs.d/registry.example.com/ca.crt
 head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle; cp bundle /etc/ssl/certs/ca-certificates.crt"#;
 
+/// Only the operator's host resolves tags.
+const OWN_FILE: &str = r#"
+printf 'server = "https://127.0.0.1:1"\n[host]\n[host."https://registry.example.com"]\nca = "ca.crt"' >/etc/containerd/certs.d/registry.example.com/hosts.toml"#;
+
 /// What the chart runs for `snapshotter.enabled=false`.
 const INSTALLER: &str = r#"
 mkdir /etc/shoal
@@ -67,6 +71,14 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     node.sh("systemctl stop mirror")?;
     node.cri().await?.pull(&format!("{APP}:3")).await?;
     node.sh("systemctl stop installer; shoal-node pod leave; test ! -e /var/lib/shoal-node")?;
+    ensure!(node.sh(FILES)? == files);
+
+    node.sh(OWN_FILE)?;
+    let files = node.sh(FILES)?;
+    node.sh("systemctl reset-failed; systemd-run --unit second nydus-p2p --config /srv/mirror.toml; shoal-node mirror --all")?;
+    node.until("curl -fsS 127.0.0.1:4003/healthy")?;
+    ensure_mirrored(node, 4).await?;
+    node.sh("shoal-node mirror --off")?;
     ensure!(node.sh(FILES)? == files);
     Ok(())
 }
