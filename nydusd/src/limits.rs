@@ -10,6 +10,24 @@ const MAX_FILES: u64 = 1_000_000;
 /// Left to the rest of the machine.
 const RESERVED_FILES: u64 = 16_384;
 
+/// RAFS v6 has no more; such images are always taken.
+const FEW_BLOBS: usize = 255;
+
+/// Fails if the cache files of so many blobs would leave other images less than a quarter of the descriptors.
+pub(crate) fn require_descriptors(blobs: usize) -> std::io::Result<()> {
+    if blobs <= FEW_BLOBS {
+        return Ok(());
+    }
+    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let needed = (std::fs::read_dir("/proc/self/fd")?.count() + 2 * blobs) as u64 * 4 / 3;
+    if needed <= limit {
+        return Ok(());
+    }
+    Err(std::io::Error::other(format!(
+        "the image has {blobs} blobs, which need a limit of {needed} open files, and it is {limit}: raise it (ulimit -n, LimitNOFILE=)"
+    )))
+}
+
 /// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning: the daemon works with
 /// a thousand files too.
 pub fn raise_open_files(wanted: u64) {

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::InstanceError;
 use super::paths::Paths;
+use crate::cache::CacheError;
 use crate::fetch::{Fetcher, Table};
 use crate::prefetch::Prefetcher;
 use crate::reader::{BlobReader, Store};
@@ -36,6 +37,8 @@ impl Loaded {
         route: &Route,
         stop: CancellationToken,
     ) -> Result<Self, InstanceError> {
+        crate::limits::require_descriptors(bootstrap.blobs().len())
+            .map_err(|source| CacheError::Directory { dir: store.dir().to_owned(), source })?;
         let mut store = store.clone();
         store.prefetcher = Arc::new(store.prefetcher.renewed());
         let mut blobs = Vec::new();

@@ -260,7 +260,7 @@ impl Collections {
 
     async fn list_file(&self, address: &Address, name: &str, locator: &str, caller: &Caller) -> Result<Listing, Error> {
         let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
-        let (context, size) = self.sources.admit(name, locator, &credential).await?;
+        let (context, size) = self.sources.admit(name, locator, &credential, true).await?;
         let file = File::new(path::decode(locator), size, context.access.object, Origin::Source { name, locator });
         Listing::single(address.clone(), file)
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::control::collections as api;
 use nydus_scheduler::Object;
@@ -69,7 +69,7 @@ impl PutId {
     }
 }
 
-const ORIGIN: Origin<'static> = Origin::Source { name: PUT_SOURCE, locator: "-" };
+pub(super) const ORIGIN: Origin<'static> = Origin::Source { name: PUT_SOURCE, locator: "-" };
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Index {
@@ -223,7 +223,7 @@ impl Collections {
         stored.map_err(|error| error.about(format_args!("{:?}", file.path)))
     }
 
-    async fn store(&self, file: &File, first: u64, body: Body) -> Result<(), Error> {
+    pub(super) async fn store(&self, file: &File, first: u64, body: Body) -> Result<(), Error> {
         let (pin, mut body, mut buffer) = (self.pin_of(file).await?, body.into_data_stream(), BytesMut::new());
         let changed =
             || Error::Invalid("its bytes do not match the stated size and sha256; was it changed meanwhile?".into());
@@ -246,7 +246,12 @@ impl Collections {
         if let Some(last) = writing {
             written(last).await?;
         }
-        if self.driver.is_whole(&pin).await { Ok(()) } else { Err(changed()) }
+        let rest = tokio::time::timeout(IDLE, body.try_any(|bytes| std::future::ready(!bytes.is_empty()))).await;
+        if buffer.is_empty() && matches!(rest, Ok(Ok(false))) && self.driver.is_whole(&pin).await {
+            Ok(())
+        } else {
+            Err(changed())
+        }
     }
 
     /// Names an upload, and returns when its replicas hold it.

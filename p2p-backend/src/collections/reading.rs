@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use nydus_registry::control::collections::Status;
-use nydus_scheduler::grid::{Check, PIECE};
+use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Access, Object};
 
@@ -54,7 +54,7 @@ impl Collections {
             }
             Origin::Source { name, locator } => {
                 let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
-                self.sources.admit(name, locator, &credential).await?
+                self.sources.admit(name, locator, &credential, false).await?
             }
             Origin::Registry { registry, repo } => {
                 let authorization = self.log_in(registry, repo, &context(access(None))?.path, caller).await?;
@@ -85,9 +85,13 @@ impl Collections {
             .ok()
             .and_then(|digest| listing.find(Object(digest)))
             .ok_or_else(|| Error::Changed(listing.url()))?;
+        self.content_of(file, caller, request).await
+    }
+
+    pub(super) async fn content_of(&self, file: &File, caller: &Caller, request: &Parts) -> Result<Response, Error> {
         let context = self.admit(file, caller).await?;
         // Nothing but its hash can prove a part of what was put.
-        let verifies = file.object.check() == Check::Put && request.headers.contains_key(http::header::RANGE);
+        let verifies = has_no_origin(file) && request.headers.contains_key(http::header::RANGE);
         let context = FetchContext { whole: true, verifies, ..context };
         self.proxy.admitted_blob(context, file.size, request).await.map_err(|failure| explain(file, failure.into()))
     }
@@ -222,10 +226,14 @@ impl Collections {
     }
 }
 
+fn has_no_origin(file: &File) -> bool {
+    matches!(Origin::parse(&file.origin), Origin::Source { name: PUT_SOURCE, .. })
+}
+
 /// What was put has no origin to speak of.
 fn explain(file: &File, error: Error) -> Error {
     match error {
-        Error::Unavailable(why) if file.object.check() == Check::Put && !why.contains("digest mismatch") => {
+        Error::Unavailable(why) if has_no_origin(file) && !why.contains("digest mismatch") => {
             Error::Unavailable("no node that holds it answers: it was removed, or its replicas are down".into())
         }
         other => other,

@@ -23,10 +23,12 @@ use super::{Caller, Collections, Error, Progress, spelling};
 use crate::cache::lock;
 
 /// The header of a document of sums with its signer and signature.
-const SIGNATURE: &str = "signature";
+pub(super) const SIGNATURE: &str = "signature";
 /// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within five minutes.
 const ABANDONED: Duration = Duration::from_secs(900);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Files of an image. nydusd opens two cache files for each while the mount waits.
+const MAX_BLOBS: usize = 2048;
 /// Bytes of a bootstrap's layer.
 const MAX_LAYER: u64 = 1 << 30;
 
@@ -67,6 +69,13 @@ impl Collections {
         if listing.address.image_repository().is_none() {
             return Err(Error::Invalid(format!(
                 "{} cannot be an image; name a whole model, an artifact or a put",
+                listing.address
+            )));
+        }
+        let files = listing.distinct().filter(|file| file.size > 0).count();
+        if files > MAX_BLOBS {
+            return Err(Error::Invalid(format!(
+                "{} has {files} different files, and an image takes {MAX_BLOBS}; copy it with `nydusctl get`, or pack it with nydusify",
                 listing.address
             )));
         }

@@ -145,14 +145,20 @@ impl Collections {
         // Its source may be gone from the configuration.
         let address = self.parse(url, &mut Caller::node()).map(|(address, _)| address).ok();
         let url = address.as_ref().map_or_else(|| url.to_owned(), Address::to_string);
-        if let Some(Address::Put { id, path }) = address.filter(|_| removes)
+        if let Some(Address::Put { id, path }) = address.clone().filter(|_| removes)
             && path.is_empty()
         {
             return Ok(Released { freed: self.drop_everywhere(id).await?, urls: vec![url] });
         }
         let own = self.clone();
         let (mut items, _) = self.driver.blocking(move || own.items()).await;
-        items.retain(|item| (item.url == url || item.aliases.contains(&url)) && (item.pinned || removes));
+        // The cache knows commits and digests, so a URL without a revision names them all.
+        let any_revision = address.filter(|address| removes && address.is_default()).map(|address| address.at(""));
+        let is_revision =
+            |url: &str| self.parse(url, &mut Caller::node()).is_ok_and(|(it, _)| Some(it.at("")) == any_revision);
+        items.retain(|item| {
+            (item.url == url || item.aliases.contains(&url) || is_revision(&item.url)) && (item.pinned || removes)
+        });
         if items.is_empty() {
             let state = if removes { "cached" } else { "pinned" };
             return Err(Error::Missing(format!("{url} is not {state} on this node; see `nydusctl cache ls`")));

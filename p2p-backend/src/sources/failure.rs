@@ -34,7 +34,7 @@ pub(crate) enum Failure {
     )]
     Corrupt,
     #[error(
-        "the file cannot be shared: its server states no strong ETag or no length, or its path is too long; download it directly"
+        "the file cannot be shared: its server states no strong ETag or no length, or its path exceeds about 450 bytes; download it directly"
     )]
     Unshared,
     #[error("{0}")]

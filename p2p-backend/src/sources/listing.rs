@@ -41,13 +41,17 @@ impl Source {
         self: &Arc<Self>,
         locator: &str,
         credential: &Credential,
+        revalidates: bool,
     ) -> Result<(FetchContext, u64), Failure> {
         if path::canonical(locator).as_deref() != Some(locator) {
             return Err(Failure::Path);
         }
         let (document, credential) = match self.kind {
             Kind::HuggingFace => hub::describe(self, locator, credential).await?,
-            _ => (self.document(self.about_file(locator, credential)).await?, credential.clone()),
+            _ => (
+                self.document(self.about_file(locator, credential).revalidated(revalidates)).await?,
+                credential.clone(),
+            ),
         };
         let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
         if file.document.head.size == Some(0) {
@@ -142,20 +146,21 @@ impl Sources {
         keys.retain(|key| !key.ends_with('/') && key.starts_with(prefix));
         let describe = |key: String| async move {
             let locator = source.locator_of_key(bucket, &key).ok_or(Failure::Path)?;
-            let (context, size) = source.admit(&locator, credential).await?;
+            let (context, size) = source.admit(&locator, credential, true).await?;
             Ok(Listed { path: key[prefix.len()..].to_owned(), size, object: context.access.object, locator })
         };
         futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await
     }
 
-    /// Returns the context and the size of a file that the caller may read.
+    /// Returns the context and the size of a file that the caller may read. A listing `revalidates`: it names the file as it is now.
     pub(crate) async fn admit(
         &self,
         name: &str,
         locator: &str,
         credential: &Credential,
+        revalidates: bool,
     ) -> Result<(FetchContext, u64), Failure> {
-        Box::pin(self.named(name)?.admit(locator, credential)).await
+        Box::pin(self.named(name)?.admit(locator, credential, revalidates)).await
     }
 
     /// Succeeds if the source itself has just accepted the caller for a file.

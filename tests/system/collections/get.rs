@@ -139,3 +139,27 @@ fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
     ensure!(site.hub.cdn.state().fault.is_none() && std::fs::read(node.dir.join("weights"))? == changed[0].1.bytes());
     Ok(())
 }
+
+#[test]
+fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
+    use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+
+    let mut site = Site::new("get-anew")?;
+    let server = site.files.server.url();
+    let [node] = site.cluster([&format!("[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/anew\"")])?;
+    for seed in [1, 2] {
+        let (files, private) = (model(seed, MIB), node.dir.join(format!("private{seed}")));
+        site.hub.push("o/m", &files);
+        site.files.put("/anew/file", &files[0].1);
+        std::fs::DirBuilder::new().mode(0o750).create(&private)?;
+        std::os::unix::fs::chown(&private, Some(1000), Some(1001))?;
+        node.run(&["get", "hf://o/m", "-o", &private.to_string_lossy()])?;
+        node.run(&["get", &format!("{server}/anew/file")])?;
+        ensure_tree(&private, &files)?;
+        let found = private.metadata()?;
+        ensure!((found.uid(), found.gid(), found.mode() & 0o777) == (1000, 1001, 0o750), "{found:?}");
+        ensure!(std::fs::read(node.dir.join("file"))? == files[0].1.bytes());
+    }
+    ensure!(node.json(&["cache", "rm", "hf://o/m"])?["removed"].as_array().map(Vec::len) == Some(2));
+    Ok(())
+}

@@ -269,3 +269,21 @@ async fn nydus_image_is_mounted_and_pinned() -> Result<()> {
     ensure!(node.cached() == 0);
     Ok(())
 }
+
+#[test]
+fn too_many_files_for_an_image_are_refused() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let mut site = Site::new("model-many")?;
+    let files = |count: u64| Vec::from_iter((0..count).map(|number| (format!("{number}"), Content::noise(number, 50))));
+    site.hub.push("o/most", &files(2049));
+    site.hub.push("o/many", &files(260));
+    let [node] = site.cluster([""])?;
+    node.refuses(&["image", "hf://o/most"], "an image takes 2048")?;
+    let (mount, mut limited) = (node.command(&["mount", "hf://o/many", "mounted"])?, Command::new("prlimit"));
+    limited.arg("--nofile=600:600").args(["setpriv", "--bounding-set=-sys_resource"]).arg(mount.get_program());
+    let refused = format!("{:#}", run(limited.args(mount.get_args()).current_dir(&node.dir)).expect_err("too few"));
+    ensure!(refused.contains("LimitNOFILE"), "{refused}");
+    Ok(())
+}

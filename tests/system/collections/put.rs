@@ -160,3 +160,16 @@ fn lost_replica_is_replaced() -> Result<()> {
     spare.run(&["get", &name])?;
     ensure_tree(&spare.dir.join("m"), &files)
 }
+
+#[test]
+fn put_that_shares_a_file_is_removed() -> Result<()> {
+    let mut site = Site::new("put-shared")?;
+    let [node] = site.cluster([""])?;
+    let mut names = Vec::new();
+    for name in ["one", "two"] {
+        write(&node.dir.join(name), &[("config".into(), Content::of("same")), ("own".into(), Content::of(name))])?;
+        names.push(node.run(&["put", name, "--replicas", "1"])?);
+    }
+    node.run(&["cache", "rm", &names[0]])?;
+    node.run(&["get", &names[1], "-o", "copy"]).map(drop)
+}

@@ -95,7 +95,8 @@ struct Outcome {
 pub(super) async fn run(Options { places, command }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
     let places = Places::find(places, sock)?;
     let survey = Survey::take(&places).await;
-    for note in &survey.notes {
+    let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
+    for note in survey.notes.iter().filter(|note| !is_about_mirror || note.severity != Severity::Remark) {
         terminal::note(&format!("Note: {}", note.text));
     }
     if survey.caches.is_empty() && survey.images.is_empty() && survey.answered == 0 {

@@ -37,7 +37,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 pub(super) const URLS: &str = "\
-URL is hf://ORG/MODEL[@REVISION][--WORD][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
+URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
 Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the weight files with WORD in their path.
 
 Without --credential-file, hf:// uses HF_TOKEN, s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and oci:// Docker's config.json.";

@@ -27,7 +27,7 @@ pub(in crate::sources) async fn list(
     let any = path::canonical(&any).ok_or(Failure::Path)?;
     let Route::File(place) = Route::of(&any) else { return Err(Failure::Route) };
     let place = place.root_at(place.revision);
-    let request = Request::own(place.api("revision"), credential);
+    let request = Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
     let answer = successful(revision_of(source, &request, place).await?)?;
     let commit = answer.header(COMMIT).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
     let (root, mut next, mut rows) = (place.root_at(commit), Some(WHOLE.to_owned()), Vec::new());
@@ -47,7 +47,9 @@ pub(in crate::sources) async fn list(
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
-            None => source.admit(&locator, credential).await.map(|(context, size)| (context.access.object, size))?,
+            None => {
+                source.admit(&locator, credential, false).await.map(|(context, size)| (context.access.object, size))?
+            }
         };
         files.push(Listed { path, size, object, locator });
     }

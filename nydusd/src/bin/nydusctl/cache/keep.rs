@@ -55,7 +55,7 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
         Some(mirror) => mirror.call::<Released>("/cache/rm", &Named { url }).await.map_err(anyhow::Error::from),
         None => Err(anyhow::anyhow!("there is no mirror")),
     };
-    let (selection, released) = match (selection, released) {
+    let (mut selection, released) = match (selection, released) {
         (Ok(selection), Err(_)) if !selection.images.is_empty() || !typed.contains("://") => {
             (selection, Released::default())
         }
@@ -65,6 +65,9 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
             (selection.unwrap_or(Selection { images: Vec::new(), blobs: Default::default() }), released)
         }
     };
+    // What it shares with other pinned or put data stays.
+    let kept = survey.items.iter().filter(|item| (item.pinned || item.replica) && !released.urls.contains(&item.url));
+    kept.for_each(|item| selection.blobs.retain(|blob| !item.blobs.contains(blob)));
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     outcome.text =
         released.urls.iter().map(|url| escape(&format!("removed {url}")) + "\n").collect::<String>() + &outcome.text;

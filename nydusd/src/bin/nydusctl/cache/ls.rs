@@ -135,13 +135,31 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     caches.extend(survey.caches.iter().map(cache_row));
     let mut item_rows = vec![["URL", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "KEPT"].map(String::from)];
     let mut items = Vec::new();
+    let is_loose = |item: &&Item| item.url.starts_with("http") && !item.pinned;
+    let loose: Vec<&Item> = survey.items.iter().filter(is_loose).collect();
+    let folds = loose.len() > MAX_BLOB_ROWS;
     for item in &survey.items {
         let Cached { nydusd, mirror, last_read } = Cached::of(survey, &item.blobs);
         let read = last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
-        item_rows.push([item.url.clone(), bytes(Some(item.size)), bytes(nydusd), bytes(mirror), read, kept(item, now)]);
+        if !(folds && is_loose(&item)) {
+            item_rows.push([
+                item.url.clone(),
+                bytes(Some(item.size)),
+                bytes(nydusd),
+                bytes(mirror),
+                read,
+                kept(item, now),
+            ]);
+        }
         let mut json = json!(item);
         (json["nydusd"], json["mirror"], json["last_read"]) = (json!(nydusd), json!(mirror), json!(last_read));
         items.push(json);
+    }
+    if folds {
+        let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
+        let (name, size) =
+            (format!("{} files of servers (see --raw)", loose.len()), loose.iter().map(|item| item.size).sum());
+        item_rows.push([name, bytes(Some(size)), bytes(nydusd), bytes(mirror), "-".into(), "-".into()]);
     }
     let item_table = if items.is_empty() { String::new() } else { table(&item_rows, 1..5) + "\n\n" };
     let blob = |(id, Cached { nydusd, mirror, last_read }): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});

@@ -109,7 +109,7 @@ impl Cache {
 #[derive(Debug)]
 pub(super) struct Note {
     pub(super) text: String,
-    severity: Severity,
+    pub(super) severity: Severity,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

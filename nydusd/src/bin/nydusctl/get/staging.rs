@@ -3,8 +3,8 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use nydus_rafs::Algorithm;
@@ -90,6 +90,14 @@ impl Staging {
         self.handle.sync_all()
     }
 
+    /// Gives `new` the owner and mode of what it replaces, which may have been made private for it.
+    fn inherit(&self, new: &Path) -> io::Result<()> {
+        let Ok(old) = fs::metadata(&self.target) else { return Ok(()) };
+        std::os::unix::fs::chown(new, Some(old.uid()), Some(old.gid()))?;
+        let special = if old.is_dir() { 0o7000 } else { 0 };
+        fs::set_permissions(new, fs::Permissions::from_mode(old.mode() & (0o777 | special)))
+    }
+
     /// Moves the files to the target, after they have reached the disk.
     pub(super) fn finish(self, listing: &Listing) -> anyhow::Result<PathBuf> {
         let from = self.path(listing.files.first().filter(|_| self.is_file).map_or("", |file| &file.path));
@@ -98,7 +106,7 @@ impl Staging {
         } else {
             nix::unistd::syncfs(&self.handle).map_err(Into::into)
         };
-        let moved = synced.and_then(|()| fs::rename(&from, &self.target));
+        let moved = synced.and_then(|()| self.inherit(&from)).and_then(|()| fs::rename(&from, &self.target));
         moved.with_context(|| format!("could not move {} to {}", from.display(), self.target.display()))?;
         self.discard()?;
         Ok(self.target)

@@ -207,7 +207,9 @@ async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
 pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let (dir, work_dir) = (resolve(dir)?, WorkDir::open(work_dir).await?);
     let state = work_dir.states()?.into_iter().find(|state| mountpoint_of(state).as_ref() == Some(&dir));
-    let state = state.with_context(|| format!("`nydusctl mount` has mounted nothing at {}", dir.display()))?;
+    let state = state.with_context(|| {
+        format!("`nydusctl mount` has mounted nothing at {}, unless with another --work-dir", dir.display())
+    })?;
     match nix::mount::umount(&dir) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(Errno::EBUSY) => bail!("{0} is in use; end the programs that `fuser -vm {0}` shows", dir.display()),
@@ -225,5 +227,11 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    remove(&state)
+    // nydusd closes its socket before it writes its last line, which makes the log again.
+    while fs::remove_dir_all(&state).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty)
+        && begun.elapsed() < STOP_TIMEOUT
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if state.exists() { remove(&state) } else { Ok(()) }
 }

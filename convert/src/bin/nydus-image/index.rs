@@ -1,0 +1,62 @@
+//! The flags of `nydus-image index`, which only the snapshotter runs.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use nydus_convert::image::index::{self, Source};
+use nydus_rafs::Digest;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Index {
+    /// Index the gzip layer on standard input, and print the result as JSON
+    Build {
+        /// File for the index
+        #[arg(long)]
+        output: PathBuf,
+        /// Another index of the layer, to compare with
+        #[arg(long)]
+        compare: Option<PathBuf>,
+        /// Run at idle priority
+        #[arg(long)]
+        idle: bool,
+    },
+    /// Merge the indexes of layers, lowest first
+    Merge {
+        /// Directory for the bootstrap and the chunk tables
+        #[arg(long)]
+        output: PathBuf,
+        /// The sha256 of each layer and of its tar, and its index
+        #[arg(value_name = "LAYER:TAR:FILE", required = true, value_parser = source)]
+        sources: Vec<Source>,
+    },
+    /// Unpack the bootstrap layer on standard input
+    Extract {
+        /// Directory for the bootstrap and the chunk tables
+        #[arg(long)]
+        output: PathBuf,
+        /// The layer's sha256
+        #[arg(long)]
+        digest: Digest,
+    },
+}
+
+fn source(text: &str) -> Result<Source, &'static str> {
+    let parse = || {
+        let (layer, rest) = text.split_once(':')?;
+        let (diff_id, path) = rest.split_once(':')?;
+        Some(Source { layer: layer.parse().ok()?, diff_id: diff_id.parse().ok()?, path: path.into() })
+    };
+    parse().ok_or("give two digests of 64 hex digits and a path, separated by colons")
+}
+
+pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
+    index::limit_process(matches!(command, Index::Build { idle: true, .. }))?;
+    match command {
+        Index::Build { output, compare, .. } => {
+            Ok(serde_json::to_writer(out, &index::build(io::stdin().lock(), &output, compare.as_deref())?)?)
+        }
+        Index::Merge { output, sources } => index::merge(&sources, &output),
+        Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
+    }
+}

@@ -1,0 +1,173 @@
+//! `nydus-image index`: the index of a plain gzip layer, and the bootstrap of an image from those of its layers.
+//!
+//! An index has the entries of the tar, not a tree. So one index serves at any place in any image, and the merge follows the same rules as
+//! a conversion. The snapshotter runs these commands as children, because their input is untrusted.
+
+mod format;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nydus_rafs::blob::table::BlobTable;
+use nydus_rafs::blob::write::{Form, Sealed};
+use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, Compressor, Digest};
+use nydus_registry::{private, text};
+use serde::Serialize;
+
+use crate::bootstrap::{self, Blob, Style};
+use crate::hashing::Hashing;
+use crate::layer::{Layer, Rules};
+use crate::nydusify::bundle;
+use crate::overlay;
+use crate::recipe::Recipe;
+use format::Index;
+
+/// Bytes of a command's heap.
+const MAX_MEMORY: u64 = 4 << 30;
+/// Bytes of the files beside the bootstrap in a bootstrap layer.
+const MAX_TABLES: u64 = 1 << 30;
+const BOOTSTRAP: &str = "image.boot";
+
+/// What [`build`] has found.
+#[derive(Debug, Default, Serialize)]
+pub struct Built {
+    /// The sha256 of the input.
+    layer: String,
+    diff_id: Option<String>,
+    /// Why the layer has no index.
+    refusal: Option<String>,
+    /// Whether the other index has the same entries and chunk digests.
+    is_equal: bool,
+}
+
+/// A layer of [`merge`].
+#[derive(Debug, Clone)]
+pub struct Source {
+    /// The digest of the layer that the index must describe.
+    pub layer: Digest,
+    /// The same for its tar.
+    pub diff_id: Digest,
+    /// The index.
+    pub path: PathBuf,
+}
+
+/// Limits the memory of this process. With `is_idle` it gets CPU and disk only when nothing else wants them.
+pub fn limit_process(is_idle: bool) -> anyhow::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_DATA)?;
+    setrlimit(Resource::RLIMIT_DATA, soft.min(MAX_MEMORY), hard).context("limiting the memory")?;
+    if is_idle {
+        crate::priority::make_thread_idle();
+    }
+    Ok(())
+}
+
+/// Reads a layer to its end and writes its index to `output`, unless it can have none.
+pub fn build(layer: impl Read, output: &Path, other: Option<&Path>) -> anyhow::Result<Built> {
+    let mut layer = Hashing::new(Filling(layer));
+    let index = Index::of_layer(&mut layer);
+    io::copy(&mut layer, &mut io::sink()).context("reading the layer")?;
+    let mut built = Built { layer: layer.digest().to_string(), ..Built::default() };
+    match index {
+        Ok(index) => {
+            index.write(output).with_context(|| format!("writing {}", output.display()))?;
+            built.diff_id = Some(index.diff_id().to_string());
+            if let Some(other) = other {
+                built.is_equal = index.says_the_same(&read(other)?);
+            }
+        }
+        Err(error) => built.refusal = Some(text::report(&*error)),
+    }
+    Ok(built)
+}
+
+fn read(path: &Path) -> anyhow::Result<Index> {
+    Index::read(path).with_context(|| format!("reading the index {}", path.display()))
+}
+
+/// Writes the bootstrap of layers, lowest first, and their chunk tables into the directory `output`.
+pub fn merge(sources: &[Source], output: &Path) -> anyhow::Result<()> {
+    ensure!(u16::try_from(sources.len()).is_ok(), "at most 65,535 layers can be merged");
+    let (mut layers, mut blobs, mut canonical, mut first) = (Vec::new(), Vec::new(), Vec::new(), HashMap::new());
+    for (number, source) in (0..).zip(sources) {
+        let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
+        let (layer, blob) = load(source, rules, output).with_context(|| format!("layer sha256:{}", source.layer))?;
+        layers.push(layer);
+        blobs.push(blob);
+        canonical.push(*first.entry(source.layer).or_insert(number));
+    }
+    let (mut tree, mut used) = (overlay::merge(layers)?.tree, Vec::new());
+    for number in bootstrap::number_blobs(&mut tree, &canonical, &[]) {
+        let (info, chunks) = blobs[usize::from(number)].as_ref().context("a file refers to a layer without data")?;
+        used.push(Blob { info: info.clone(), chunks });
+    }
+    let recipe = Recipe { compressor: Compressor::Gzip, algorithm: Algorithm::Sha256, ..Recipe::default() };
+    let mut boot = bootstrap::write(output, &tree, &used, recipe, &[], Style { merged: true, ..Style::default() })?;
+    let path = output.join(BOOTSTRAP);
+    let written = create(&path).and_then(|mut file| io::copy(&mut boot.read()?, &mut file));
+    written.with_context(|| format!("writing {}", path.display()))?;
+    // No layer may be skipped for a bootstrap that nydusd would refuse.
+    super::open(&path).map(drop)
+}
+
+type LayerBlob = (BlobInfo, Vec<Chunk>);
+
+/// Returns a layer's tree and blob, and writes its chunk table.
+fn load(source: &Source, rules: Rules, output: &Path) -> anyhow::Result<(Layer, Option<LayerBlob>)> {
+    let index = read(&source.path)?;
+    ensure!((index.layer(), index.diff_id()) == (source.layer, source.diff_id), "its index is that of another layer");
+    let ((layer, reference), mut table) = (index.unpack(rules)?, Vec::new());
+    let mut sealed = Sealed::reference_with(&mut table, Form::Plain, reference, Compressor::None)?;
+    let (Some(info), chunks) = (sealed.info().cloned(), sealed.take_chunks()) else { return Ok((layer, None)) };
+    let (path, file) = (output.join(BlobTable::file_name(&info.table_object())), BlobTable::to_file(&info, &table)?);
+    drop(table);
+    BlobTable::of_file(&info, &file)?;
+    private::write(&path, file).with_context(|| format!("writing {}", path.display()))?;
+    Ok((layer, Some((info, chunks))))
+}
+
+/// Writes the files of the bootstrap layer `digest` into the directory `output`.
+pub fn extract(layer: impl Read, digest: Digest, output: &Path) -> anyhow::Result<()> {
+    let mut layer = Hashing::new(layer);
+    let members = bundle::members(&mut layer, MAX_TABLES)?;
+    io::copy(&mut layer, &mut io::sink()).context("reading the layer")?;
+    ensure!(layer.digest() == digest, "the bootstrap layer does not match its digest");
+    let mut has_bootstrap = false;
+    for (name, bytes) in members {
+        let Some(name) = name.strip_prefix("image/").filter(|name| !name.contains('/')) else { continue };
+        if name == BOOTSTRAP {
+            Bootstrap::open(&bytes[..]).context("reading the bootstrap")?;
+            has_bootstrap = true;
+        }
+        private::write(&output.join(name), bytes).with_context(|| format!("writing to {}", output.display()))?;
+    }
+    ensure!(has_bootstrap, "the bootstrap layer holds no image/{BOOTSTRAP}");
+    Ok(())
+}
+
+fn create(path: &Path) -> io::Result<File> {
+    private::options().write(true).create(true).truncate(true).open(path)
+}
+
+/// Fills each buffer, so that seek points do not depend on how a pipe has split the bytes.
+struct Filling<R>(R);
+
+impl<R: Read> Read for Filling<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let mut filled = 0;
+        while filled < into.len() {
+            match self.0.read(&mut into[filled..]) {
+                Ok(0) => break,
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(filled)
+    }
+}

@@ -1,0 +1,178 @@
+//! The file of an index: one zstd frame with the magic `shoalix1` and an [`Index`] as postcard.
+//!
+//! Nodes accuse each other when their [`Contents`] of a layer differ. So whatever changes those needs a new version, here and in the key
+//! of the mirror's documents.
+
+use std::io::{Read, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use nydus_rafs::blob::table::Point;
+use nydus_rafs::blob::write::Reference;
+use nydus_rafs::tree::ChunkRef;
+use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
+use nydus_registry::input;
+use serde::{Deserialize, Serialize};
+
+use crate::layer::reference::{self, PAGE, Step};
+use crate::layer::{BodyId, Layer, LayerBuilder, Rules};
+
+const MAGIC: &[u8; 8] = b"shoalix1";
+const CHUNK_SIZE: u32 = 1 << 20;
+/// Uncompressed bytes of an index.
+const MAX_SIZE: u64 = 1 << 30;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Index {
+    pub(super) contents: Contents,
+    /// Where each chunk is. Wrong places give read errors, never wrong bytes.
+    places: Vec<Place>,
+    points: Vec<SeekPoint>,
+}
+
+/// What a container can see.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Contents {
+    layer: [u8; 32],
+    size: u64,
+    diff_id: [u8; 32],
+    pub(super) steps: Vec<Step>,
+    /// Length, sha256 and CRC.
+    pub(super) chunks: Vec<(u32, [u8; 32], Option<u32>)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Place {
+    stored_at: u64,
+    stored_size: u32,
+    point: u32,
+    offset: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SeekPoint {
+    stored_at: u64,
+    stored_size: u32,
+    plain_at: u64,
+    plain_size: u32,
+    byte: u8,
+    bits: u8,
+    #[serde(with = "window")]
+    window: Vec<u8>,
+}
+
+/// Copies a window at once; serde would visit each byte.
+mod window {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(<[u8]>::to_vec)
+    }
+}
+
+impl Index {
+    pub(super) fn of_layer(layer: impl Read) -> anyhow::Result<Self> {
+        let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE)?;
+        ensure!(reference.compressor == Compressor::Gzip, "it is not compressed with gzip");
+        let (mut chunks, mut places, mut points) = (Vec::new(), Vec::new(), Vec::new());
+        for chunk in &reference.chunks {
+            let (Codec::Zran { context, offset }, Some(digest)) = (chunk.codec, chunk.digest) else {
+                bail!("a chunk has no seek point");
+            };
+            let (stored_at, stored_size) = (chunk.stored.start, (chunk.stored.end - chunk.stored.start).try_into()?);
+            chunks.push((chunk.plain_len().try_into()?, digest.0, chunk.crc32));
+            places.push(Place { stored_at, stored_size, point: context, offset });
+        }
+        for point in reference.points {
+            let Container::Point(point) = Arc::unwrap_or_clone(point) else { bail!("a chunk has no seek point") };
+            let Point { stored, plain_at, plain_size, dictionary: window, byte, bits } = point;
+            let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
+            points.push(SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window });
+        }
+        let (layer, size) = (reference.id.as_str().parse::<Digest>()?.0, reference.stored_size);
+        Ok(Self { contents: Contents { layer, size, diff_id: tar.0, steps, chunks }, places, points })
+    }
+
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        let bytes = input::read_stream(zstd::Decoder::new(input::open(path)?.0)?, MAX_SIZE)?;
+        Ok(postcard::from_bytes(bytes.strip_prefix(MAGIC).context("it is no index of this version")?)?)
+    }
+
+    pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
+        let mut file = zstd::Encoder::new(super::create(path)?, 9)?;
+        file.write_all(MAGIC)?;
+        file.write_all(&postcard::to_allocvec(self)?)?;
+        Ok(file.finish().map(drop)?)
+    }
+
+    pub(super) fn layer(&self) -> Digest {
+        Digest(self.contents.layer)
+    }
+
+    pub(super) fn diff_id(&self) -> Digest {
+        Digest(self.contents.diff_id)
+    }
+
+    pub(super) fn says_the_same(&self, other: &Self) -> bool {
+        self.contents == other.contents
+    }
+
+    /// Returns the layer's tree, whose files refer to blob 0, and that blob.
+    pub(super) fn unpack(self, rules: Rules) -> anyhow::Result<(Layer, Reference)> {
+        let Self { contents: Contents { layer, size, steps, chunks, .. }, places, points } = self;
+        let (mut builder, mut bodies) = (LayerBuilder::new(rules), (0..).map(BodyId));
+        for Step { globals, entry, chunks: numbers } in steps {
+            builder.apply_globals(globals)?;
+            let Some(entry) = entry else { continue };
+            let body = LayerBuilder::wants_body(&entry).then(|| bodies.next()).flatten();
+            let lengths = numbers.iter().map(|number| chunks.get(*number as usize).map(|chunk| u64::from(chunk.0)));
+            let starts = (0..body.map_or(0, |_| entry.size)).step_by(CHUNK_SIZE as usize);
+            let expected = starts.map(|start| Some((entry.size - start).min(CHUNK_SIZE.into())));
+            ensure!(lengths.eq(expected), "the chunks of `{}` do not add up to its size", entry.name());
+            builder.add(entry, body)?;
+            for (body, number) in body.into_iter().cycle().zip(numbers) {
+                builder.place_chunk((body, ChunkRef { blob: 0, chunk: ChunkIndex(number) }));
+            }
+        }
+        let is_inside = |at: u64, length: u32| at.checked_add(length.into()).is_some_and(|end| end <= size);
+        let fits = places.len() == chunks.len()
+            && chunks.iter().all(|chunk| (1..=CHUNK_SIZE).contains(&chunk.0))
+            && places.iter().all(|place| is_inside(place.stored_at, place.stored_size))
+            && points.iter().all(|point| is_inside(point.stored_at, point.stored_size));
+        ensure!(fits, "its index has a chunk outside the layer");
+        let mut plain_size = 0;
+        let chunk = |(index, ((length, digest, crc32), place)): (u32, ((u32, _, _), Place))| {
+            let plain = plain_size..plain_size + u64::from(length);
+            plain_size = plain.end.next_multiple_of(PAGE);
+            Chunk {
+                index: ChunkIndex(index),
+                plain,
+                stored: place.stored_at..place.stored_at + u64::from(place.stored_size),
+                codec: Codec::Zran { context: place.point, offset: place.offset },
+                encrypted: false,
+                algorithm: Algorithm::Sha256,
+                digest: Some(Digest(digest)),
+                container: None,
+                crc32,
+            }
+        };
+        let point = |SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window }| {
+            let stored = stored_at..stored_at + u64::from(stored_size);
+            Arc::new(Container::Point(Point { stored, plain_at, plain_size, dictionary: window, byte, bits }))
+        };
+        let reference = Reference {
+            id: Digest(layer).into(),
+            stored_size: size,
+            compressor: Compressor::Gzip,
+            algorithm: Algorithm::Sha256,
+            chunks: (0..).zip(chunks.into_iter().zip(places)).map(chunk).collect(),
+            points: points.into_iter().map(point).collect(),
+        };
+        Ok((builder.finish()?, reference))
+    }
+}

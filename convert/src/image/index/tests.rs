@@ -1,0 +1,77 @@
+use std::io::Write as _;
+
+use super::*;
+use crate::tar::builder::{TarBuilder, item};
+
+fn gzip(tar: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+    encoder.write_all(tar).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn tar() -> Vec<u8> {
+    let large: Vec<u8> = (0..3_000_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8).collect();
+    TarBuilder::of([
+        item("pax_global_header", b'g').body("11 comment=\n"),
+        item("d/large", b'0').body(large).record("SCHILY.xattr.user.a", "b"),
+        item("d/.wh.gone", b'0').body("x"),
+        item("link", b'1').link("d/large"),
+    ])
+}
+
+fn indexed(dir: &Path, name: &str, tar: &[u8]) -> Source {
+    let (layer, path) = (gzip(tar), dir.join(name));
+    let built = build(&layer[..], &path, None).unwrap();
+    assert_eq!(built.refusal, None);
+    Source { layer: built.layer.parse().unwrap(), diff_id: built.diff_id.unwrap().parse().unwrap(), path }
+}
+
+#[test]
+fn contents_are_stable() {
+    let index = Index::of_layer(&gzip(&tar())[..]).unwrap();
+    let bytes = postcard::to_allocvec(&(&index.contents.steps, &index.contents.chunks)).unwrap();
+    assert_eq!(Algorithm::Sha256.digest(&bytes).to_string(), "GOLDEN");
+}
+
+#[test]
+fn changed_entry_or_chunk_differs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, again) = (indexed(dir.path(), "index", &tar()), dir.path().join("again"));
+    let lies: [fn(&mut Index); 3] = [
+        |_| {},
+        |index| index.contents.chunks[1].1[0] ^= 1,
+        |index| index.contents.steps[0].entry.as_mut().unwrap().permissions |= 0o4000,
+    ];
+    for (number, lie) in lies.into_iter().enumerate() {
+        let (mut index, other) = (read(&source.path).unwrap(), dir.path().join("other"));
+        lie(&mut index);
+        index.write(&other).unwrap();
+        assert_eq!(build(&gzip(&tar())[..], &again, Some(&other)).unwrap().is_equal, number == 0);
+    }
+}
+
+#[test]
+fn merge_refuses_index_of_other_layer_and_inconsistent_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, empty) = (indexed(dir.path(), "a", &tar()), indexed(dir.path(), "b", &TarBuilder::of([])));
+    merge(&[empty.clone(), source.clone(), source.clone()], dir.path()).unwrap();
+    assert_eq!(crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap().blobs().len(), 1);
+    let error = |source: Source| format!("{:#}", merge(&[source], dir.path()).unwrap_err());
+    assert!(error(Source { path: empty.path, ..source.clone() }).contains("another layer"));
+    assert!(error(Source { diff_id: empty.diff_id, ..source.clone() }).contains("another layer"));
+    let mut index = read(&source.path).unwrap();
+    index.contents.steps[0].entry.as_mut().unwrap().size = u64::MAX;
+    index.write(&source.path).unwrap();
+    assert!(error(source).contains("do not add up"));
+}
+
+#[test]
+fn unusual_layers_are_refused_with_their_digest() {
+    let dir = tempfile::tempdir().unwrap();
+    let whole = gzip(&tar());
+    for layer in [tar(), zstd::encode_all(&tar()[..], 1).unwrap(), whole[..whole.len() / 2].to_vec()] {
+        let built = build(&layer[..], &dir.path().join("index"), None).unwrap();
+        assert!(built.refusal.is_some() && !dir.path().join("index").exists());
+        assert_eq!(built.layer, Algorithm::Sha256.digest(&layer).to_string());
+    }
+}

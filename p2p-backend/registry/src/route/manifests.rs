@@ -1,0 +1,35 @@
+//! Reads manifests and referrers of a route's repository, from the first source that answers. It changes the health of no source.
+
+use oci_spec::image::ImageIndex;
+
+use super::{Avoid, Backend, Route};
+use crate::registry::{Client, Manifest, RegistryError};
+
+impl Route {
+    /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
+    #[doc(hidden)]
+    pub async fn manifest(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
+        self.first_answer(|client, repository| async move { client.manifest(&repository, target).await }).await
+    }
+
+    /// Returns the manifests that refer to `digest`, likewise.
+    #[doc(hidden)]
+    pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
+        self.first_answer(|client, repository| async move { client.referrers(&repository, digest, None).await }).await
+    }
+
+    async fn first_answer<T, F: Future<Output = Result<T, RegistryError>>>(
+        &self,
+        ask: impl Fn(Client, String) -> F,
+    ) -> Result<Option<T>, RegistryError> {
+        let Backend::Registry(sources) = &self.0.backend else { return Ok(None) };
+        let mut outcome = Ok(None);
+        for source in sources.choose(Avoid::Nothing) {
+            outcome = ask(source.client.clone(), sources.repository.clone()).await.map(Some);
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+}

@@ -1,0 +1,112 @@
+//! The indexes of plain layers: a signed document for each layer names one, which travels in pieces, as a blob without an origin.
+//!
+//! An index holds file contents, so only the control socket serves it. The snapshotter builds, checks and proves it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::Response;
+use futures::future::join_all;
+use http::request::Parts;
+use nydus_rafs::Digest;
+use nydus_registry::control::plain::{Claim, Layers, MAX_INDEX};
+use nydus_scheduler::grid::Check;
+use nydus_scheduler::{Object, Peer};
+
+use super::listing::File;
+use super::put::ORIGIN;
+use super::revisions::{among_members, is_due};
+use super::sums::SIGNATURE;
+use super::{Caller, Collections, Error};
+use crate::cache::document::Document;
+
+/// For the home nodes of all layers of an image, while a pull waits.
+const URGENT: Duration = Duration::from_millis(170);
+/// More than overlayfs can stack.
+const MAX_LAYERS: usize = 512;
+
+fn key_of(layer: &Digest) -> Digest {
+    Digest(blake3::derive_key("shoal documents: the index of a layer, version 1", &layer.0))
+}
+
+/// A quarantine ends with a restart, and this document does not.
+fn key_of_liar(signer: &Peer) -> Digest {
+    Digest(blake3::derive_key("shoal documents: the signer of a false index", &signer.0))
+}
+
+fn digest(hex: &str) -> Result<Digest, Error> {
+    hex.parse().map_err(|_| Error::Invalid("a digest has 64 hex digits".into()))
+}
+
+fn file_of(claim: &Claim) -> Result<File, Error> {
+    let object = Object(digest(&claim.sha256)?);
+    if !(1..=MAX_INDEX).contains(&claim.size) || object.check() != Check::Sha256 {
+        return Err(Error::Invalid(format!("an index has a sha256, and 1 to {MAX_INDEX} bytes")));
+    }
+    Ok(File::new(format!("the index of sha256:{}", claim.layer), claim.size, object, ORIGIN))
+}
+
+/// The body of a document is the tar's digest, the index's digest and its size.
+fn claim_in(layer: &Digest, body: &[u8]) -> Option<Claim> {
+    let (diff_id, sha256, size): ([u8; 32], [u8; 32], u64) = postcard::from_bytes(body).ok()?;
+    let [layer, diff_id, sha256] = [layer.0, diff_id, sha256].map(hex::encode);
+    Some(Claim { layer, diff_id, sha256, size, signer: None, is_held: false }).filter(|claim| file_of(claim).is_ok())
+}
+
+impl Collections {
+    /// Returns for each layer this node's own index, or else that of a member.
+    pub(crate) async fn find_indexes(self: &Arc<Self>, asked: &Layers) -> Result<Vec<Option<Claim>>, Error> {
+        let layers: Vec<Digest> = asked.layers.iter().map(|layer| digest(layer)).collect::<Result<_, _>>()?;
+        if layers.len() > MAX_LAYERS {
+            return Err(Error::Invalid(format!("ask for at most {MAX_LAYERS} layers")));
+        }
+        Ok(join_all(layers.into_iter().map(|layer| self.find_index(layer, asked.is_urgent))).await)
+    }
+
+    async fn find_index(self: &Arc<Self>, layer: Digest, is_urgent: bool) -> Option<Claim> {
+        let key = key_of(&layer);
+        if let Some(own) = self.driver.document(key).await {
+            let mut claim = claim_in(&layer, &own.body)?;
+            let index = file_of(&claim).ok()?.object.0;
+            claim.is_held =
+                self.driver.store.is_asleep(&index) || self.driver.store.held(&index).is_some_and(|pin| pin.proved());
+            if claim.is_held && is_due(&own) {
+                self.sign_index(&layer, own.body).await;
+            }
+            return Some(claim);
+        }
+        let theirs = self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await?;
+        let signer = self.driver.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(&layer, &theirs.body)? };
+        (!self.driver.documents.has(&key_of_liar(&signer))).then_some(claim)
+    }
+
+    async fn sign_index(&self, layer: &Digest, body: bytes::Bytes) {
+        let (key, mut document) = (key_of(layer), among_members(body));
+        document.set_header(SIGNATURE, self.driver.sign_sums(&key, &document.body).map(hex::encode));
+        self.driver.keep_document(key, &document, None).await;
+    }
+
+    pub(crate) async fn index_content(&self, claim: &Claim, request: &Parts) -> Result<Response, Error> {
+        self.content_of(&file_of(claim)?, &Caller::node(), request).await
+    }
+
+    /// Stores an index that this node has built, and tells the cluster.
+    pub(crate) async fn publish_index(&self, claim: &Claim, body: Body) -> Result<(), Error> {
+        self.store(&file_of(claim)?, 0, body).await?;
+        let fields = (digest(&claim.diff_id)?.0, digest(&claim.sha256)?.0, claim.size);
+        let body = postcard::to_allocvec(&fields).expect("numbers can be encoded");
+        self.sign_index(&digest(&claim.layer)?, body.into()).await;
+        Ok(())
+    }
+
+    /// Quarantines the signer of a false index, and takes no further index from it.
+    pub(crate) async fn refute_index(&self, claim: &Claim) -> Result<(), Error> {
+        let signer = Peer(digest(claim.signer.as_deref().unwrap_or_default())?.0);
+        tracing::error!(%signer, layer = claim.layer, "a peer has signed a false index; the snapshotter's log names the containers");
+        self.driver.distrust(signer, Object(digest(&claim.layer)?));
+        self.driver.keep_document(key_of_liar(&signer), &Document::default(), None).await;
+        Ok(())
+    }
+}

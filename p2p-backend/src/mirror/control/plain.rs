@@ -1,0 +1,59 @@
+//! The control socket's routes for plain images; see [`nydus_registry::control::plain`].
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::response::IntoResponse as _;
+use axum::routing::{get, post, put};
+use axum::{Json, Router};
+use bytes::Bytes;
+use http::header::RANGE;
+use http::request::Parts;
+use http::{HeaderValue, StatusCode};
+use nydus_registry::control::plain::{Claim, StoredBlob};
+
+use super::collections::{Own, Reply, parse};
+use crate::collections::{Collections, Error};
+
+pub(super) fn routes(collections: Arc<Collections>) -> Router {
+    Router::new()
+        .route("/indexes/find", post(find))
+        .route("/indexes/content/{start}/{end}", get(content))
+        .route("/indexes/{layer}/{diff_id}/{sha256}/{size}", put(publish))
+        .route("/indexes/refute", post(refute))
+        .route("/store/blobs", post(share_blob))
+        .route("/store/images", post(share_image))
+        .with_state(collections)
+}
+
+async fn find(State(own): Own, body: Bytes) -> Reply {
+    Ok(Json(own.find_indexes(&parse(&body)?).await?).into_response())
+}
+
+async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut request: Parts, body: Bytes) -> Reply {
+    let range = HeaderValue::try_from(format!("bytes={start}-{}", end.saturating_sub(1)));
+    request.headers.insert(RANGE, range.expect("numbers are visible ASCII"));
+    own.index_content(&parse(&body)?, &request).await
+}
+
+async fn publish(State(own): Own, Path(names): Path<(String, String, String, u64)>, body: Body) -> Reply {
+    let (layer, diff_id, sha256, size) = names;
+    own.publish_index(&Claim { layer, diff_id, sha256, size, signer: None, is_held: true }, body).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn refute(State(own): Own, body: Bytes) -> Reply {
+    own.refute_index(&parse(&body)?).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn share_blob(State(own): Own, body: Bytes) -> Reply {
+    let (driver, blob): (_, StoredBlob) = (own.proxy().driver.clone(), parse(&body)?);
+    let needs_sums = driver.clone().blocking(move || driver.adopt(&blob)).await;
+    Ok(Json(needs_sums.map_err(|error| Error::Invalid(error.to_string()))?).into_response())
+}
+
+async fn share_image(State(own): Own, body: Bytes) -> Reply {
+    Ok(Json(own.proxy().record_if_public(&parse(&body)?).await).into_response())
+}

@@ -1,0 +1,158 @@
+//! Records which images of containerd's store are public, so that any node can serve them while their registry is down.
+//!
+//! Each tag, manifest and blob has a document for its repository. Only the registry's answer to an anonymous caller makes one, and it is
+//! used only when the registry fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method};
+use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::control::plain::StoredImage;
+use nydus_registry::registry::head::length;
+use nydus_scheduler::Access;
+
+use super::manifest::digest_of;
+use super::manifest_cache::Manifest;
+use super::request::{ParsedRequest, Target};
+use super::{ANY_MANIFEST, Proxy};
+use crate::cache::document::{Document, Head, seconds_since_1970};
+use crate::transfer::upstream::{Anonymous, Call};
+
+/// The registry is asked again after this time.
+const RECHECK: Duration = Duration::from_secs(86_400);
+/// How long a record serves.
+const OFFLINE: Duration = Duration::from_secs(30 * 86_400);
+const MEDIA_TYPE: &str = "content-type";
+
+/// `reference` is a tag, or a digest with its `sha256:`.
+fn key_of(origin: &str, reference: &str) -> Digest {
+    Digest(blake3::derive_key("shoal documents: public content", format!("{origin} {reference}").as_bytes()))
+}
+
+/// A tag, manifest or blob that containerd has.
+struct Content<'a> {
+    reference: String,
+    digest: Digest,
+    size: u64,
+    /// None for a blob.
+    manifest: Option<&'a str>,
+}
+
+impl Proxy {
+    /// Returns false if the registry has failed, and is to be asked again.
+    pub(crate) async fn record_if_public(self: &Arc<Self>, image: &StoredImage) -> bool {
+        let manifest = |text| {
+            let digest = Algorithm::Sha256.digest(str::as_bytes(text));
+            Content { reference: format!("sha256:{digest}"), digest, size: text.len() as u64, manifest: Some(text) }
+        };
+        let blob = |(digest, size): &(String, u64)| {
+            Some(Content {
+                reference: format!("sha256:{digest}"),
+                digest: digest.parse().ok()?,
+                size: *size,
+                manifest: None,
+            })
+        };
+        let tag = image.tag.clone().zip(image.manifests.first());
+        let tag = tag.map(|(reference, text)| Content { reference, ..manifest(text) });
+        let contents = image.manifests.iter().map(|text| manifest(text)).chain(image.blobs.iter().filter_map(blob));
+        // The tag comes last, so that it never names what cannot be pulled.
+        let mut is_refused = false;
+        for content in contents.chain(tag) {
+            match self.record(image, &content, is_refused).await {
+                Some(is_public) => is_refused |= !is_public && content.manifest.is_some(),
+                None => return false,
+            }
+        }
+        true
+    }
+
+    /// Returns whether the content is public; none if the registry has failed.
+    async fn record(self: &Arc<Self>, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
+        let (repo, kind) = (&image.repository, if content.manifest.is_some() { "manifests" } else { "blobs" });
+        let path = format!("/v2/{repo}/{kind}/{}", content.reference);
+        let uri = format!("{path}?ns={}", image.registry).parse().ok();
+        let parsed = uri.and_then(|uri| self.parser.read(&Method::HEAD, &uri, &HeaderMap::new()).ok());
+        let Some(registry) = parsed.and_then(|parsed| parsed.registry) else { return Some(false) };
+        let key = key_of(&format!("{registry}/{repo}"), &content.reference);
+        let before = self.newest_record(key).await;
+        let is_same = |before: &&Document| before.head.object == Some(content.digest.0);
+        if let Some(before) =
+            before.as_ref().filter(is_same).filter(|before| before.age().is_some_and(|age| age < RECHECK))
+        {
+            return Some(!before.head.is_refusal);
+        }
+        let (accept, blob) =
+            if content.manifest.is_some() { (Some(&ANY_MANIFEST), None) } else { (None, Some(content.digest)) };
+        let call = Call { registry: &registry, repo, path: &path, accept, blob, ..Call::default() };
+        let granted = match is_refused {
+            true => None,
+            false => match self.driver.upstreams.head_anonymously(&call).await {
+                Anonymous::Granted(headers) => Some(headers),
+                Anonymous::Refused => None,
+                Anonymous::Unknown => return None,
+            },
+        };
+        let confirms = |headers: &HeaderMap| match digest_of(headers) {
+            Some(digest) => digest == content.digest,
+            None => content.reference.starts_with("sha256:"),
+        };
+        // The tag has moved. A node that pulls the new image replaces the record.
+        if granted.as_ref().is_some_and(|headers| !confirms(headers)) {
+            return Some(false);
+        }
+        let granted = granted.filter(|headers| length(headers).is_none_or(|size| size == 0 || size == content.size));
+        let head = Head {
+            fetched: seconds_since_1970(),
+            is_public: true,
+            is_refusal: granted.is_none(),
+            status: if granted.is_some() { 200 } else { 403 },
+            object: Some(content.digest.0),
+            size: Some(content.size),
+            ..Head::default()
+        };
+        let mut document = Document { head, ..Document::default() };
+        if let Some(text) = content.manifest.filter(|_| granted.is_some()) {
+            document.body = Bytes::copy_from_slice(text.as_bytes());
+            let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());
+            document.set_header(MEDIA_TYPE, manifest.map(|manifest| manifest.media_type));
+        }
+        self.driver.keep_document(key, &document, before.as_ref()).await;
+        Some(granted.is_some())
+    }
+
+    async fn newest_record(&self, key: Digest) -> Option<Document> {
+        let (own, theirs) = tokio::join!(self.driver.document(key), self.driver.document_of_peers(key));
+        theirs.into_iter().chain(own).max_by_key(|document| (document.head.fetched, document.head.is_refusal))
+    }
+
+    async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
+        let record = self.newest_record(key_of(origin, reference)).await?;
+        (!record.head.is_refusal && record.age()? < OFFLINE).then_some(record)
+    }
+
+    /// Returns the size of a blob or manifest that is recorded as public.
+    pub(super) async fn public_size(&self, access: &Access) -> Option<u64> {
+        self.public_record(&access.origin, &format!("sha256:{}", access.object.0)).await?.head.size
+    }
+
+    /// Returns the recorded manifest that a request is for, and the record's age.
+    pub(super) async fn public_manifest(&self, parsed: &ParsedRequest) -> Option<(Manifest, Duration)> {
+        let (repo, reference) = match &parsed.target {
+            Target::Tag { repo, tag } => (repo, tag.clone()),
+            Target::Manifest { repo, digest } => (repo, format!("sha256:{digest}")),
+            _ => return None,
+        };
+        let registry = parsed.registry.as_deref()?;
+        let record = self.public_record(&format!("{registry}/{repo}"), &reference).await?;
+        let digest = Algorithm::Sha256.digest(&record.body);
+        let is_current = match &parsed.target {
+            Target::Manifest { digest: wanted, .. } => *wanted == digest,
+            _ => !self.knows_other_digest(registry, repo, &reference, &digest),
+        };
+        let (media_type, age) = (record.header_value(MEDIA_TYPE)?, record.age()?);
+        is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
+    }
+}

@@ -1,0 +1,74 @@
+//! Takes the blobs of containerd's content store as offloaded ones, which the snapshotter serves as nydusd does its cache.
+
+use std::io;
+
+use bytes::Bytes;
+use nydus_rafs::Digest;
+use nydus_registry::control::plain::StoredBlob;
+use nydus_registry::offload::Request;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+
+use super::Driver;
+use crate::cache::hash::WholeHash;
+use crate::cache::store::Pin;
+
+impl Driver {
+    /// Offers a blob to peers, and frees this cache's own copy. Returns true if the request must be repeated with sums. Blocks.
+    ///
+    /// A blob of one piece is copied: its file is all that records it.
+    pub(crate) fn adopt(&self, blob: &StoredBlob) -> io::Result<bool> {
+        let digest = blob.digest.parse::<Digest>().ok().filter(|digest| Object(*digest).check() == Check::Sha256);
+        let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
+        let is_wanted = !self.is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
+        if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
+            return Ok(false);
+        }
+        let cached = self.store.held(&digest).filter(|pin| self.verify_now(pin) && pin.proved());
+        if let Some(pin) = cached {
+            let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
+            return if pin.is_small() { Ok(false) } else { pin.adopt(blob.daemon, &sums).map(|()| false) };
+        }
+        let Some(sums) = &blob.sums else { return Ok(true) };
+        let last = self.read_whole(blob, digest, sums)?;
+        let pin =
+            self.store.pin(digest, blob.size).ok_or_else(|| io::Error::other("it is being read with another size"))?;
+        if pin.is_small() {
+            self.insert(&pin, 0, &last)?;
+        } else {
+            self.take_pieces(&pin, blob, sums)?;
+        }
+        self.verify_now(&pin);
+        self.store.report();
+        Ok(false)
+    }
+
+    /// Compares all of a blob with its digest and its sums, and returns the last piece.
+    fn read_whole(&self, blob: &StoredBlob, digest: Digest, sums: &[[u8; 32]]) -> io::Result<Bytes> {
+        let damaged = || io::Error::other("containerd's copy is gone, or does not match its digest");
+        let (mut hash, mut left) = (WholeHash::new(digest, blob.size).ok_or_else(damaged)?, blob.size);
+        for (piece, sum) in (0..).zip(sums).take_while(|_| !self.stop.is_cancelled()) {
+            let bytes = blob.daemon.ask(&Request::Read { blob: digest.to_string(), piece, sum: *sum })?;
+            if bytes.len() as u64 != left.min(nydus_registry::offload::PIECE) || blake3::hash(&bytes) != *sum {
+                break;
+            }
+            left -= bytes.len() as u64;
+            match (hash.update(&bytes), left) {
+                (true, 0) if piece + 1 == sums.len() as u64 => return Ok(bytes.into()),
+                (_, 0) => break,
+                _ => {}
+            }
+        }
+        Err(damaged())
+    }
+
+    fn take_pieces(&self, pin: &Pin, blob: &StoredBlob, sums: &[[u8; 32]]) -> io::Result<()> {
+        let revision = pin.revision();
+        pin.adopt(blob.daemon, sums)?;
+        // Other pieces were cached or in flight, and the ordinary check decides about them.
+        if pin.inventory().0.iter().map(|(_, sum)| sum).eq(sums) {
+            pin.note_match(revision);
+        }
+        Ok(())
+    }
+}

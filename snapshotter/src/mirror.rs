@@ -1,0 +1,87 @@
+//! A client of the control socket of the node's mirror; see [`nydus_registry::control::plain`].
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use axum::body::Bytes;
+use axum::http::Method;
+use nydus_rafs::{Algorithm, Sha256};
+use nydus_registry::control::SOCKET;
+use nydus_registry::control::plain::{Claim, Layers, StoredBlob, StoredImage};
+use nydusd::api::client::{Client, ClientError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt as _;
+
+/// For the indexes of all layers, while a pull waits. The mirror answers a little earlier with what it has found.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+/// For a call that reads a whole blob, or asks the registry.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Bytes of an index in one call.
+const PART: u64 = 16 << 20;
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Mirror(Client);
+
+impl Mirror {
+    pub(crate) fn at(data_dir: &Path) -> Self {
+        Self(Client::new(data_dir.join(SOCKET)).with_timeout(LONG_TIMEOUT))
+    }
+
+    /// Whether an error only says that no mirror runs, or one of an earlier release.
+    pub(crate) fn is_absent(error: &anyhow::Error) -> bool {
+        match error.downcast_ref() {
+            Some(ClientError::Refused { status, .. }) => *status == 404,
+            other => other.is_some_and(ClientError::is_unreachable),
+        }
+    }
+
+    async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
+        Ok(serde_json::from_slice(&self.0.call(Method::POST, path, json(body)?).await?.1)?)
+    }
+
+    /// Returns what the cluster knows of each layer.
+    pub(crate) async fn find(&self, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
+        let mirror = Self(self.0.clone().with_timeout(if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT }));
+        mirror.post("/indexes/find", &Layers { layers, is_urgent }).await
+    }
+
+    /// Writes an index to a new file.
+    pub(crate) async fn fetch(&self, claim: &Claim, path: PathBuf) -> Result<()> {
+        let (mut file, mut hash) = (tokio::fs::File::create_new(path).await?, Sha256::default());
+        for start in (0..claim.size).step_by(PART as usize) {
+            let route = format!("/indexes/content/{start}/{}", claim.size.min(start + PART));
+            let (_, bytes) = self.0.call(Method::GET, &route, json(claim)?).await?;
+            hash.update(&bytes);
+            file.write_all(&bytes).await?;
+        }
+        ensure!(hash.finish().to_string() == claim.sha256, "the index of sha256:{} is damaged", claim.layer);
+        Ok(file.flush().await?)
+    }
+
+    /// Hands over an index that this node has built.
+    pub(crate) async fn publish(&self, layer: &str, diff_id: &str, index: Vec<u8>) -> Result<()> {
+        let route = format!("/indexes/{layer}/{diff_id}/{}/{}", Algorithm::Sha256.digest(&index), index.len());
+        Ok(self.0.call(Method::PUT, &route, index.into()).await.map(drop)?)
+    }
+
+    pub(crate) async fn refute(&self, claim: &Claim) -> Result<()> {
+        Ok(self.0.call(Method::POST, "/indexes/refute", json(claim)?).await.map(drop)?)
+    }
+
+    /// Returns whether the mirror needs the blob's sums.
+    pub(crate) async fn share_blob(&self, blob: &StoredBlob) -> Result<bool> {
+        self.post("/store/blobs", blob).await
+    }
+
+    /// Returns whether the registry has said if the image is public.
+    pub(crate) async fn share_image(&self, image: &StoredImage) -> Result<bool> {
+        self.post("/store/images", image).await
+    }
+}
+
+fn json(body: &impl Serialize) -> Result<Bytes> {
+    Ok(serde_json::to_vec(body)?.into())
+}

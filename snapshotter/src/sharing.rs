@@ -1,0 +1,192 @@
+//! Hands the images of containerd's content store to the mirror, which may not read that directory.
+//!
+//! The mirror gets names and sums, and reads the bytes from this process ([`nydus_registry::offload`]). Only what was pulled is shared,
+//! and of that what containerd's labels keep from its garbage collection.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::control::plain::{StoredBlob, StoredImage};
+use nydus_registry::offload::{Listing, Name, PIECE, Request};
+use nydus_registry::registry::{MAX_MANIFEST, Reference};
+use nydus_registry::{input, text, uncached};
+use tokio::sync::watch;
+
+use crate::containerd::{Containerd, Image};
+use crate::meta::Meta;
+use crate::mirror::Mirror;
+use crate::repositories::was_pulled;
+use crate::snapshots::plain::PlainImages;
+
+/// After a change of containerd's images, so that the container starts first.
+const DELAY: Duration = Duration::from_secs(5);
+/// Everything is handed over again after this time: the mirror may have lost it.
+const REPEAT: Duration = Duration::from_secs(3600);
+const RETRY: Duration = Duration::from_secs(30);
+/// Indexes, manifests and blobs of one image.
+const MAX_PARTS: usize = 4096;
+const CHILD: &str = "containerd.io/gc.ref.content.";
+
+pub(crate) struct Sharing {
+    pub(crate) mirror: Mirror,
+    pub(crate) meta: Arc<Meta>,
+    pub(crate) plain: Arc<PlainImages>,
+    /// None if the blobs are only indexed.
+    pub(crate) name: Option<Name>,
+}
+
+/// What was handed over since a time.
+struct Done {
+    since: Instant,
+    images: HashSet<(String, crate::containerd::Target)>,
+}
+
+impl Sharing {
+    /// Never returns. `changes` has containerd after each change of its images.
+    pub(crate) async fn run(self, mut changes: watch::Receiver<Option<Containerd>>) {
+        if let Some(name) = self.name {
+            let meta = self.meta.clone();
+            tokio::spawn(name.serve(move |request| respond(&meta, request)));
+        }
+        let (mut done, mut pause) = (Done { since: Instant::now(), images: HashSet::new() }, REPEAT);
+        while !matches!(tokio::time::timeout(pause, changes.changed()).await, Ok(Err(_))) {
+            tokio::time::sleep(DELAY).await;
+            let Some(containerd) = changes.borrow_and_update().clone() else { continue };
+            if done.since.elapsed() >= REPEAT {
+                done = Done { since: Instant::now(), images: HashSet::new() };
+            }
+            let outcome = self.share_all(&containerd, &mut done).await;
+            if let Err(error) = &outcome {
+                tracing::debug!(error = text::report(&**error), "cannot share containerd's images yet");
+            }
+            pause = if outcome.unwrap_or(false) { REPEAT.saturating_sub(done.since.elapsed()) } else { RETRY };
+        }
+    }
+
+    /// Returns whether nothing is left to do.
+    async fn share_all(&self, containerd: &Containerd, done: &mut Done) -> Result<bool> {
+        // Nothing is read on a node without a mirror.
+        self.mirror.find(Vec::new(), false).await?;
+        let Some(store) = containerd.blob_directory().await? else { return Ok(true) };
+        let (mut is_complete, mut silent) = (true, HashSet::new());
+        for Image { name, target } in containerd.images().await? {
+            let key = (name, target);
+            let Some(reference) = key.0.parse::<Reference>().ok().filter(|_| !done.images.contains(&key)) else {
+                continue;
+            };
+            let labels = containerd.labels(&key.1.namespace, &key.1.digest).await?;
+            if was_pulled(&key.0, &reference, &labels) {
+                let image = describe(containerd, &store, &reference, &key.1, labels).await?;
+                self.share_blobs(&store, &image).await?;
+                let is_recorded = self.name.is_none()
+                    || (!silent.contains(&image.registry) && self.mirror.share_image(&image).await?);
+                if !is_recorded {
+                    silent.insert(image.registry);
+                    is_complete = false;
+                    continue;
+                }
+                tracing::debug!(image = key.0, "image of the content store shared");
+            }
+            done.images.insert(key);
+        }
+        Ok(is_complete)
+    }
+
+    async fn share_blobs(&self, store: &Path, image: &StoredImage) -> Result<()> {
+        for (digest, size) in &image.blobs {
+            self.plain.index_if_unknown(digest, store).await?;
+            let Some(daemon) = self.name else { continue };
+            let (blob, path) =
+                (StoredBlob { digest: digest.clone(), size: *size, daemon, sums: None }, store.join(digest));
+            let share = async {
+                if self.mirror.share_blob(&blob).await? {
+                    let sums = tokio::task::spawn_blocking(move || sums(&path)).await??;
+                    self.mirror.share_blob(&StoredBlob { sums: Some(sums), ..blob }).await?;
+                }
+                anyhow::Ok(())
+            };
+            match share.await {
+                Err(error) if Mirror::is_absent(&error) => return Err(error),
+                Err(error) => tracing::warn!(
+                    digest,
+                    error = text::report(&*error),
+                    "a blob of containerd's content store is not shared"
+                ),
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Follows the labels by which containerd keeps the children of an index or manifest.
+async fn describe(
+    containerd: &Containerd,
+    store: &Path,
+    reference: &Reference,
+    target: &crate::containerd::Target,
+    labels: HashMap<String, String>,
+) -> Result<StoredImage> {
+    let (mut manifests, mut blobs, mut seen) = (Vec::new(), BTreeMap::new(), HashSet::new());
+    let mut waiting = vec![(target.digest.clone(), Some(labels))];
+    while let Some((digest, labels)) = waiting.pop().filter(|_| seen.len() < MAX_PARTS) {
+        let Some(hex) = crate::labels::hex_of(&digest).filter(|hex| seen.insert(hex.clone())) else { continue };
+        let Ok(found) = tokio::fs::metadata(store.join(&hex)).await else { continue };
+        let labels = match labels {
+            Some(labels) => labels,
+            None => containerd.labels(&target.namespace, &digest).await?,
+        };
+        let children: Vec<_> = labels.into_iter().filter(|(key, _)| key.starts_with(CHILD)).collect();
+        if children.is_empty() {
+            blobs.insert(hex, found.len());
+        } else if found.len() <= MAX_MANIFEST as u64 {
+            manifests.extend(tokio::fs::read_to_string(store.join(&hex)).await.ok());
+            waiting.extend(children.into_iter().map(|(_, child)| (child, None)));
+        }
+    }
+    Ok(StoredImage {
+        registry: reference.registry().to_owned(),
+        repository: reference.repository().to_owned(),
+        tag: reference.tag().filter(|_| reference.digest().is_none()).map(str::to_owned),
+        manifests,
+        blobs: blobs.into_iter().collect(),
+    })
+}
+
+fn read_piece((file, size): &(File, u64), piece: u64) -> io::Result<Vec<u8>> {
+    let start = piece.saturating_mul(PIECE);
+    let mut bytes = vec![0; size.saturating_sub(start).min(PIECE) as usize];
+    uncached::read(file, &mut bytes, start).map(|()| bytes)
+}
+
+fn sums(path: &Path) -> io::Result<Vec<[u8; 32]>> {
+    let file = input::open(path)?;
+    (0..file.1.div_ceil(PIECE)).map(|piece| Ok(Algorithm::Blake3.digest(&read_piece(&file, piece)?).0)).collect()
+}
+
+fn respond(meta: &Meta, request: Request) -> io::Result<Vec<u8>> {
+    let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
+    let digest: Digest = blob.parse().map_err(io::Error::other)?;
+    let store: Option<PathBuf> = meta.containerd().map_err(io::Error::other)?.and_then(|location| location.blobs);
+    let file = match input::open(&store.ok_or(io::ErrorKind::Unsupported)?.join(digest.to_string())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        file => Some(file?),
+    };
+    match request {
+        Request::List { .. } => {
+            let pieces = Vec::from_iter(file.map(|(_, size)| 0..size.div_ceil(PIECE)));
+            // `evicts` keeps the mirror from freeing pieces whose sums this process has not confirmed.
+            Ok(serde_json::to_vec(&Listing { version: 0, pieces: Some(pieces), evicts: true })?)
+        }
+        Request::Read { piece, sum, .. } => {
+            let bytes = file.map(|file| read_piece(&file, piece)).transpose()?;
+            Ok(bytes.filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum).unwrap_or_default())
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Runs `nydus-image index`. It is a process of its own, because layers and indexes are untrusted, and it limits its own memory.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_rafs::BlobId;
+use nydus_registry::{Route, Urgency};
+use serde::Deserialize;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{ChildStdin, Command};
+
+use super::PlainImages;
+use super::stack::{Layer, index_in};
+use crate::snapshots::estargz::{IndexError, error_summary};
+
+/// A pull waits for a merge.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes of a read of a layer, and reads in flight.
+const READ: u64 = 4 << 20;
+const CONCURRENT: usize = 2;
+
+pub(super) enum Input<'a> {
+    File(std::fs::File),
+    /// With [`Urgency::Prefetch`], as for a file, the child has idle priority.
+    Blob(&'a Route, &'a Layer, Urgency),
+}
+
+/// The output of `nydus-image index build`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Built {
+    /// The digest of what it has read.
+    pub(super) layer: String,
+    diff_id: Option<String>,
+    refusal: Option<String>,
+    pub(super) is_equal: bool,
+}
+
+impl Built {
+    /// Returns the diff ID, or why the layer has no index.
+    pub(super) fn require_index(&self) -> Result<&str> {
+        self.diff_id.as_deref().ok_or_else(|| anyhow!("{}", self.refusal.as_deref().unwrap_or_default()))
+    }
+}
+
+impl PlainImages {
+    fn command(&self, verb: &str, output: &Path) -> Result<Command> {
+        let mut command = Command::new(self.tools.builder.as_ref().ok_or(IndexError::NoBuilder)?);
+        command.args(["index", verb, "--output"]).arg(output);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        Ok(command)
+    }
+
+    /// Writes the index of a layer to `output`, and compares it with `other`.
+    pub(super) async fn build(&self, input: Input<'_>, output: &Path, other: Option<&Path>) -> Result<Built> {
+        let mut command = self.command("build", output)?;
+        command.args(other.into_iter().flat_map(|other| ["--compare".as_ref(), other]));
+        command.args((!matches!(input, Input::Blob(.., Urgency::Demand))).then_some("--idle"));
+        let printed = match input {
+            Input::File(file) => run(command.stdin(file), None).await?,
+            Input::Blob(route, layer, urgency) => {
+                run(&mut command, Some((route, &layer.digest, layer.size, urgency))).await?
+            }
+        };
+        Ok(serde_json::from_slice(&printed)?)
+    }
+
+    /// Writes the bootstrap of `layers`, whose indexes are those of `directory`, into `output`.
+    pub(super) async fn merge(&self, layers: &[Layer], directory: &Path, output: &Path) -> Result<()> {
+        let mut command = self.command("merge", output)?;
+        for Layer { digest, diff_id, .. } in layers {
+            command.arg(format!("{digest}:{diff_id}:{}", index_in(directory, digest).display()));
+        }
+        let merged = tokio::time::timeout(MERGE_TIMEOUT, run(&mut command, None)).await;
+        merged.context("merging its indexes takes too long")?.map(drop)
+    }
+
+    /// Writes the files of a bootstrap layer into `output`.
+    pub(super) async fn extract(&self, route: &Route, digest: &str, size: u64, output: &Path) -> Result<()> {
+        let blob = Some((route, digest, size, Urgency::Demand));
+        run(self.command("extract", output)?.args(["--digest", digest]), blob).await.map(drop)
+    }
+}
+
+/// A blob's route, digest, size and urgency.
+type Blob<'a> = (&'a Route, &'a str, u64, Urgency);
+
+/// Returns what a command prints; `blob` is its input.
+async fn run(command: &mut Command, blob: Option<Blob<'_>>) -> Result<Vec<u8>> {
+    if blob.is_some() {
+        command.stdin(Stdio::piped());
+    }
+    let mut child = command.spawn().context("starting nydus-image")?;
+    let stdin = child.stdin.take();
+    let fed = async {
+        let Some((stdin, blob)) = stdin.zip(blob) else { return Ok(()) };
+        feed(stdin, blob).await
+    };
+    let ((), output) = tokio::try_join!(fed, async { Ok(child.wait_with_output().await?) })?;
+    if output.status.code().is_none() {
+        bail!("nydus-image has ended with {}", output.status);
+    }
+    ensure!(output.status.success(), "{}", error_summary(&output.stderr));
+    Ok(output.stdout)
+}
+
+async fn feed(mut stdin: ChildStdin, (route, digest, size, urgency): Blob<'_>) -> Result<()> {
+    let blob: &BlobId = &digest.parse()?;
+    let read = move |start: u64| route.read(blob, start..size.min(start + READ), urgency);
+    let mut parts = futures::stream::iter((0..size).step_by(READ as usize)).map(read).buffered(CONCURRENT);
+    while let Some(bytes) = parts.try_next().await? {
+        // The child has ended, and says why.
+        if stdin.write_all(&bytes).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Stages an image from the Nydus image that its index lists beside it, or that refers to it.
+//!
+//! The bootstrap describes the whole image, so only the topmost layer gets it. The lower ones are indexed if another image needs them.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_registry::Route;
+use nydus_registry::registry::Reference;
+use serde::Deserialize;
+
+use super::manifest::{Descriptor, Manifest, Pulled, hex};
+use super::stack::Staged;
+use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, blocking, check_readable};
+use crate::daemons::bootstrap;
+use crate::labels::{self, Labels};
+use crate::meta::Record;
+
+const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
+const NYDUS_FEATURE: &str = "nydus.remoteimage.v1";
+/// Manifests that are read; signatures and attestations are among the referrers too.
+const MAX_CANDIDATES: usize = 4;
+/// For the bootstrap layer, and for each request for it.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Deserialize)]
+struct Index {
+    manifests: Vec<Descriptor>,
+}
+
+impl PlainImages {
+    pub(super) async fn stage_detected(
+        &self,
+        pulled: &Pulled,
+        labels: &Labels,
+        reference: &Reference,
+        parent: Option<&Record>,
+    ) -> Result<Option<Staged>> {
+        let count = pulled.layers.len();
+        let saves =
+            parent.is_none_or(|parent| labels::is_skipped(&parent.labels)) || pulled.remaining(count) >= MIN_REMAINING;
+        if !(self.options.index_detect || self.options.referrer_detect) || !saves || pulled.plain < count {
+            return Ok(None);
+        }
+        let route = self.route(labels, None, READ_TIMEOUT).await?;
+        let found = tokio::time::timeout(READ_TIMEOUT, self.detect(&route, pulled, reference)).await;
+        let Some(layer) = found.context("its registry has not answered in time")?? else { return Ok(None) };
+        self.daemons.start_ahead();
+        let staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
+        let (slow, digest) = (self.route(labels, None, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
+        let extracted =
+            tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, layer.size, &staged.image())).await;
+        extracted.context("its bootstrap has not arrived in time")??;
+        let directory = staged.path().to_owned();
+        let blobs = blocking(move || Ok(bootstrap::find(&directory)?.blobs)).await?;
+        check_readable(&route, blobs.context("its bootstrap cannot be parsed")?).await?;
+        staged.sync().await.map(Some)
+    }
+
+    /// Returns the bootstrap layer of the image's Nydus variant.
+    async fn detect(&self, route: &Route, pulled: &Pulled, reference: &Reference) -> Result<Option<Descriptor>> {
+        let in_index = async {
+            let wanted = self.options.index_detect && reference.target() != pulled.digest;
+            let index = if wanted { route.manifest(reference.target()).await? } else { None };
+            let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
+            anyhow::Ok(beside(serde_json::from_slice::<Index>(&index.bytes)?.manifests, &pulled.digest))
+        };
+        let referring = async {
+            let index = if self.options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
+            let Some(index) = index else { return Ok(Vec::new()) };
+            let mut referrers = serde_json::from_value::<Index>(serde_json::to_value(index)?)?.manifests;
+            // Without an artifact type, registries state that of the configuration.
+            referrers.retain(|it| {
+                it.artifact_type.as_ref().is_none_or(|kind| kind.contains("nydus") || kind.contains(".image."))
+            });
+            anyhow::Ok(referrers)
+        };
+        let (in_index, referring) = tokio::join!(in_index, referring);
+        for candidate in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
+            let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
+            let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
+            if let Some(top) = top.filter(|layer| layer.has_annotation(labels::NYDUS_BOOTSTRAP)) {
+                ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
+                return Ok(Some(top));
+            }
+        }
+        in_index.and(referring).map(|_| None)
+    }
+}
+
+/// Returns the Nydus manifests for the platform of the manifest `digest`; none if the index does not list that, because the tag has moved.
+fn beside(mut manifests: Vec<Descriptor>, digest: &str) -> Vec<Descriptor> {
+    let platform =
+        |it: &Descriptor| it.platform.as_ref().map(|it| (it.os.clone(), it.architecture.clone(), it.variant.clone()));
+    let own = manifests.iter().find(|manifest| manifest.digest == digest).map(platform);
+    manifests.retain(|manifest| {
+        let mut features = manifest.platform.iter().flat_map(|platform| &platform.features).flatten();
+        Some(platform(manifest)) == own
+            && (manifest.artifact_type.as_deref() == Some(NYDUS_MANIFEST) || features.any(|it| it == NYDUS_FEATURE))
+    });
+    manifests
+}

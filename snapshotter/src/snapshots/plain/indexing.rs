@@ -1,0 +1,132 @@
+//! Indexes the gzip layers that this node has whole, one at a time, and hands the indexes to the mirror.
+//!
+//! A layer is opened when it is committed, because containerd may delete it as soon as the pull ends.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Result, ensure};
+use nydus_registry::control::plain::MAX_INDEX;
+use nydus_registry::{input, text};
+use tokio::sync::mpsc;
+
+use super::builder::{Built, Input};
+use super::{PlainImages, blocking, lock};
+use crate::labels::{self, Content};
+use crate::meta::Record;
+use crate::snapshots::estargz::TempBootstrap;
+
+/// Each keeps a file open. Further layers are indexed when the content store is next shared.
+const MAX_WAITING: usize = 256;
+
+type Waiting = (String, File);
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    sender: mpsc::Sender<Waiting>,
+    /// The layers that wait, and those that can have no index.
+    known: Mutex<HashSet<String>>,
+}
+
+impl Queue {
+    pub(super) fn new() -> (Self, mpsc::Receiver<Waiting>) {
+        let (sender, receiver) = mpsc::channel(MAX_WAITING);
+        (Self { sender, known: Mutex::default() }, receiver)
+    }
+
+    fn push(&self, digest: String, file: File) {
+        let mut known = lock(&self.known);
+        if !known.contains(&digest) && self.sender.try_send((digest.clone(), file)).is_ok() {
+            known.insert(digest);
+        }
+    }
+}
+
+/// None unless the store has the blob, and it is gzip.
+async fn open_gzip(store: &Path, digest: &str) -> Option<File> {
+    let path = store.join(digest);
+    let open = move || {
+        let (file, mut magic) = (input::open(&path)?.0, [0; 3]);
+        file.read_exact_at(&mut magic, 0)?;
+        Ok((magic == [0x1f, 0x8b, 8]).then_some(file))
+    };
+    blocking(open).await.ok()?
+}
+
+impl PlainImages {
+    /// Queues the layer of a snapshot that was just committed. The cluster's index has not served, if it has one.
+    pub(crate) async fn index_unpacked(&self, record: &Record) {
+        let is_wanted = self.options.cluster_index && labels::content(&record.labels) == Content::Files;
+        let digest = record.labels.get(labels::LAYER_DIGEST).filter(|_| is_wanted).and_then(|it| labels::hex_of(it));
+        let Some(digest) = digest else { return };
+        let meta = self.meta.clone();
+        // Not through containerd's API, which waits for this commit.
+        let store = blocking(move || Ok(meta.containerd()?.and_then(|location| location.blobs))).await;
+        if let Ok(Some(store)) = store
+            && let Some(file) = open_gzip(&store, &digest).await
+        {
+            self.queue.push(digest, file);
+        }
+    }
+
+    /// Queues a blob of the content store, unless the cluster has its index.
+    pub(crate) async fn index_if_unknown(&self, digest: &str, store: &Path) -> Result<()> {
+        if self.options.cluster_index
+            && let Some(file) = open_gzip(store, digest).await
+            && self.mirror.find(vec![digest.to_owned()], false).await?.iter().all(Option::is_none)
+        {
+            self.queue.push(digest.to_owned(), file);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn keep_indexing(self: Arc<Self>, mut layers: mpsc::Receiver<Waiting>) {
+        while let Some((layer, file)) = layers.recv().await {
+            match self.index(&layer, file).await {
+                Ok(false) => continue,
+                Ok(true) => {}
+                Err(error) => {
+                    tracing::warn!(layer, error = text::report(&*error), "cannot index a layer for the cluster");
+                }
+            }
+            lock(&self.queue.known).remove(&layer);
+        }
+    }
+
+    /// Returns false if the layer can have no index.
+    async fn index(&self, layer: &str, file: File) -> Result<bool> {
+        let known = self.mirror.find(vec![layer.to_owned()], false).await?;
+        if known.iter().flatten().any(|claim| claim.is_held) {
+            return Ok(true);
+        }
+        let scratch = TempBootstrap::new(&self.tools.scratch)?;
+        let index = scratch.path().join("index");
+        let built = self.build(Input::File(file), &index, None).await?;
+        ensure!(built.layer == layer, "containerd's copy does not match its digest");
+        self.publish(&built, &index).await
+    }
+
+    /// Returns false if the layer can have no index.
+    pub(super) async fn publish(&self, built: &Built, index: &Path) -> Result<bool> {
+        let (layer, index) = (&built.layer, index.to_owned());
+        let read = async {
+            let diff_id = built.require_index()?;
+            anyhow::Ok((diff_id, blocking(move || Ok(input::read(&index, MAX_INDEX)?)).await?))
+        };
+        match read.await {
+            Ok((diff_id, bytes)) => {
+                let size = bytes.len();
+                self.mirror.publish(layer, diff_id, bytes).await?;
+                tracing::info!(layer, size, "layer indexed for the cluster");
+                Ok(true)
+            }
+            Err(error) => {
+                tracing::info!(layer, reason = text::report(&*error), "a layer gets no index, so nodes unpack it");
+                Ok(false)
+            }
+        }
+    }
+}

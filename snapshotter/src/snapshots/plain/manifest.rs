@@ -1,0 +1,126 @@
+//! The image that a Prepare belongs to. containerd has its manifest and configuration before it unpacks a layer.
+//!
+//! The label with the layers would not do: it lacks the lower ones, and may be cut short.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_rafs::Algorithm;
+use nydus_registry::input;
+use nydus_registry::registry::MAX_MANIFEST;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::stack::Layer;
+use crate::labels::{self, Labels};
+use crate::repositories::chain;
+
+const GZIP: [&str; 2] =
+    ["application/vnd.oci.image.layer.v1.tar+gzip", "application/vnd.docker.image.rootfs.diff.tar.gzip"];
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Manifest {
+    config: Descriptor,
+    pub(super) layers: Vec<Descriptor>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Descriptor {
+    #[serde(default)]
+    pub(super) media_type: String,
+    pub(super) digest: String,
+    pub(super) size: u64,
+    urls: Option<Vec<String>>,
+    annotations: Option<HashMap<String, String>>,
+    pub(super) artifact_type: Option<String>,
+    pub(super) platform: Option<Platform>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Platform {
+    pub(super) os: Option<String>,
+    pub(super) architecture: Option<String>,
+    pub(super) variant: Option<String>,
+    #[serde(rename = "os.features")]
+    pub(super) features: Option<Vec<String>>,
+}
+
+impl Descriptor {
+    pub(super) fn has_annotation(&self, key: &str) -> bool {
+        self.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(key))
+    }
+
+    fn is_plain(&self) -> bool {
+        GZIP.contains(&self.media_type.as_str())
+            && self.urls.as_ref().is_none_or(Vec::is_empty)
+            && ![labels::NYDUS_BLOB, labels::NYDUS_BOOTSTRAP].iter().any(|key| self.has_annotation(key))
+    }
+}
+
+#[derive(Deserialize)]
+struct Configuration {
+    rootfs: RootFs,
+}
+
+#[derive(Deserialize)]
+struct RootFs {
+    diff_ids: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Pulled {
+    /// Of its manifest, with `sha256:`.
+    pub(super) digest: String,
+    /// Lowest first.
+    pub(super) layers: Vec<Layer>,
+    /// How many of them, from the lowest on, are ordinary gzip layers.
+    pub(super) plain: usize,
+    /// The layer that is being prepared.
+    pub(super) position: usize,
+}
+
+impl Pulled {
+    /// Blocks.
+    pub(super) fn read(store: &Path, labels: &Labels) -> Result<Self> {
+        let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
+        let digest = label(labels::MANIFEST_DIGEST)?.clone();
+        let manifest: Manifest = document(store, &digest)?;
+        let diff_ids = document::<Configuration>(store, &manifest.config.digest)?.rootfs.diff_ids;
+        ensure!(diff_ids.len() == manifest.layers.len(), "its manifest and its configuration differ in their layers");
+        let layer = |(layer, diff_id): (&Descriptor, &String)| {
+            Ok(Layer { digest: hex(&layer.digest)?, size: layer.size, diff_id: hex(diff_id)?, claim: None })
+        };
+        let layers: Vec<Layer> = manifest.layers.iter().zip(&diff_ids).map(layer).collect::<Result<_>>()?;
+        let target = label(labels::TARGET)?;
+        let position =
+            chain(diff_ids).iter().position(|id| id == target).context("the layer is not in its manifest")?;
+        ensure!(
+            manifest.layers[position].digest == *label(labels::LAYER_DIGEST)?,
+            "the layer is not that of its manifest"
+        );
+        Ok(Self {
+            digest,
+            layers,
+            plain: manifest.layers.iter().take_while(|layer| layer.is_plain()).count(),
+            position,
+        })
+    }
+
+    /// Returns the bytes that containerd would download of the lowest `count` layers.
+    pub(super) fn remaining(&self, count: usize) -> u64 {
+        self.layers.iter().take(count).skip(self.position).fold(0, |sum, layer| layer.size.saturating_add(sum))
+    }
+}
+
+pub(super) fn hex(digest: &str) -> Result<String> {
+    labels::hex_of(digest).with_context(|| format!("{digest:?} is no sha256 digest"))
+}
+
+fn document<T: DeserializeOwned>(store: &Path, digest: &str) -> Result<T> {
+    let (hex, context) = (hex(digest)?, || format!("reading {digest} in {}", store.display()));
+    let bytes = input::read(&store.join(&hex), MAX_MANIFEST as u64).with_context(context)?;
+    ensure!(Algorithm::Sha256.digest(&bytes).to_string() == hex, "{digest} is damaged");
+    serde_json::from_slice(&bytes).with_context(context)
+}

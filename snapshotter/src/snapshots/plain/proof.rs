@@ -1,0 +1,200 @@
+//! Checks the indexes of other nodes: when an image is due for completion, this node reads each layer whole and indexes it too.
+//!
+//! It does not wait for nydusd to complete the image, which a false index would prevent. Both read through the mirror's cache.
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nydus_registry::control::plain::Claim;
+use nydus_registry::{Urgency, private, text};
+
+use super::builder::Input;
+use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
+use super::{PlainImages, blocking, lock};
+use crate::labels;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
+use crate::snapshots::estargz::TempBootstrap;
+use crate::status::SnapshotError;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+const VERDICT: &str = "verdict";
+const PROVED: &str = "proved";
+const REFUTED: &str = "refuted";
+
+/// The snapshots that were mounted without a verdict, each with the time of its proof while it has containers.
+pub(super) type Unproved = Mutex<HashMap<u64, Option<Instant>>>;
+
+/// Returns the claims of other nodes.
+fn foreign(layers: &[Layer]) -> impl Iterator<Item = (&Layer, &Claim)> {
+    layers.iter().filter_map(|layer| Some((layer, layer.claim.as_ref().filter(|claim| claim.signer.is_some())?)))
+}
+
+/// Blocks.
+fn write_verdict(layout: &Layout, id: u64, verdict: &str) -> Result<()> {
+    let path = layout.snapshot(id).join(VERDICT);
+    private::write(&path, verdict)?;
+    Ok(std::fs::File::open(path)?.sync_all()?)
+}
+
+/// Marks all snapshots that rest on a false index, and returns their containers by image. Blocks.
+fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec<String>)>> {
+    let mut found = Vec::new();
+    for (_, record) in meta.list()?.into_iter().filter(|(_, record)| labels::is_skipped(&record.labels)) {
+        // It may just have been removed.
+        if layers_of(layout, &record).is_ok_and(|layers| foreign(&layers).any(|(_, claim)| claim.sha256 == lie.sha256))
+        {
+            write_verdict(layout, record.id, REFUTED)?;
+            let image = record.labels.get(labels::IMAGE_REF).cloned().unwrap_or_default();
+            found.push((image, meta.containers(&[record.id])?.concat()));
+        }
+    }
+    found.retain(|(_, containers)| !containers.is_empty());
+    Ok(found)
+}
+
+impl PlainImages {
+    /// Returns whether a skipped layer rests on no other node's word. `is_new` if it is for a new container, which a false index refuses.
+    pub(crate) async fn is_proved(&self, record: &Record, is_new: bool) -> Result<bool, SnapshotError> {
+        let verdict =
+            tokio::fs::read_to_string(self.layout.snapshot(record.id).join(VERDICT)).await.unwrap_or_default();
+        match verdict.as_str() {
+            PROVED => return Ok(true),
+            REFUTED if !is_new => return Ok(false),
+            REFUTED => {
+                return Err(SnapshotError::Image(format!(
+                    "a node of the cluster has signed a false index for a layer of {}: remove its containers and all images \
+                     with that layer, and pull them again",
+                    record.labels.get(labels::IMAGE_REF).map_or("this image", String::as_str)
+                )));
+            }
+            _ => {}
+        }
+        let (layout, own) = (self.layout.clone(), record.clone());
+        let is_own = blocking(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none())).await.unwrap_or(false);
+        if !is_own {
+            lock(&self.unproved).entry(record.id).or_default();
+        }
+        Ok(is_own)
+    }
+
+    pub(super) async fn keep_proving(self: Arc<Self>) {
+        if let Err(error) = self.find_unproved().await {
+            tracing::warn!(error = text::report(&*error), "cannot list the images whose index is to be checked");
+        }
+        let after = self.tools.template.extensions().complete_after.map(|seconds| Duration::from_secs(seconds.into()));
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.forget_old();
+            let Some(after) = after else { continue };
+            let waiting: Vec<(u64, Option<Instant>)> =
+                lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
+            for (id, due) in waiting {
+                match self.follow(id, due, after).await {
+                    Ok(Some(due)) => drop(lock(&self.unproved).insert(id, due)),
+                    Ok(None) => drop(lock(&self.unproved).remove(&id)),
+                    Err(error) => {
+                        tracing::warn!(
+                            image = id,
+                            error = text::report(&*error),
+                            "cannot check the index of an image yet"
+                        );
+                        lock(&self.unproved).insert(id, Some(Instant::now() + RETRY_DELAY.max(after)));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn find_unproved(&self) -> Result<()> {
+        let meta = self.meta.clone();
+        let mounted = blocking(move || {
+            Ok(meta.instances()?.iter().map(|it| meta.by_id(it.id)).collect::<Result<Vec<_>, _>>()?)
+        });
+        for record in mounted.await?.into_iter().flatten().filter(|record| labels::is_skipped(&record.labels)) {
+            self.is_proved(&record, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the new time of a snapshot's proof; none if it needs none any more.
+    async fn follow(&self, id: u64, due: Option<Instant>, after: Duration) -> Result<Option<Option<Instant>>> {
+        let meta = self.meta.clone();
+        let found = blocking(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
+        let (Some(record), containers) = found else { return Ok(None) };
+        // The nodes of a rollout must not start together.
+        let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
+        match (!containers.is_empty()).then(|| due.unwrap_or_else(|| Instant::now() + delay())) {
+            Some(due) if due <= Instant::now() => self.prove(record).await.map(|()| None),
+            due => Ok(Some(due)),
+        }
+    }
+
+    async fn prove(&self, record: Record) -> Result<()> {
+        let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
+        if tokio::fs::read(snapshot.join(VERDICT)).await.is_ok_and(|verdict| verdict == REFUTED.as_bytes()) {
+            return Ok(());
+        }
+        let (layers, mut seen) = (blocking(move || layers_of(&layout, &own)).await?, BTreeSet::new());
+        let route = self.route(&record.labels, Some(record.id), READ_TIMEOUT).await?;
+        for (layer, claim) in foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)).collect::<Vec<_>>() {
+            // Without the mirror the layer is read from the registry.
+            let known = self.mirror.find(vec![layer.digest.clone()], true).await.unwrap_or_default();
+            if known.iter().flatten().any(|own| own.signer.is_none() && own.sha256 == claim.sha256) {
+                continue;
+            }
+            let scratch = TempBootstrap::new(&self.tools.scratch)?;
+            let (index, theirs) = (scratch.path().join("index"), index_in(&snapshot, &layer.digest));
+            let built = self.build(Input::Blob(&route, layer, Urgency::Prefetch), &index, Some(&theirs)).await?;
+            ensure!(built.layer == layer.digest, "sha256:{} has arrived damaged", layer.digest);
+            if !built.is_equal {
+                self.refute(claim).await?;
+            }
+            if let Err(error) = self.publish(&built, &index).await {
+                tracing::warn!(
+                    layer = layer.digest,
+                    error = text::report(&*error),
+                    "cannot hand an index to the mirror"
+                );
+            }
+            if !built.is_equal {
+                return Ok(());
+            }
+        }
+        let (layout, id) = (self.layout.clone(), record.id);
+        blocking(move || write_verdict(&layout, id, PROVED)).await?;
+        tracing::info!(
+            image = id,
+            reference = record.labels.get(labels::IMAGE_REF),
+            "the index of an image matches its layers"
+        );
+        Ok(())
+    }
+
+    async fn refute(&self, claim: &Claim) -> Result<()> {
+        let (meta, layout, lie) = (self.meta.clone(), self.layout.clone(), claim.clone());
+        let (layer, signer) = (&claim.layer, &claim.signer);
+        let images = blocking(move || condemn(&meta, &layout, &lie)).await?;
+        if let Err(error) = self.mirror.refute(claim).await {
+            tracing::warn!(
+                signer,
+                error = text::report(&*error),
+                "cannot have the signer of a false index quarantined"
+            );
+        }
+        for (image, containers) in images {
+            tracing::error!(
+                image,
+                ?containers,
+                layer,
+                signer,
+                "this image rests on a false index; stop its containers, and remove it"
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,187 @@
+//! The files of a skipped layer, below its snapshot's directory.
+//!
+//! ```text
+//! layers.json    the layers of the image that it was skipped for; its chain ID says how many are its own
+//! indexes/       hard links to the indexes of those, by the layer's digest
+//! fs/image/      bootstrap and chunk tables. Only the topmost layer has them at first
+//! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
+//! ```
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures::future::try_join_all;
+use nydus_registry::control::plain::Claim;
+use nydus_registry::{Urgency, input, private, text};
+use serde::{Deserialize, Serialize};
+
+use super::builder::Input;
+use super::{PlainImages, blocking, lock};
+use crate::daemons::bootstrap;
+use crate::labels;
+use crate::layout::Layout;
+use crate::meta::Record;
+use crate::repositories::chain;
+use crate::snapshots::estargz::TempBootstrap;
+use crate::status::SnapshotError;
+
+const LAYERS: &str = "layers.json";
+const INDEXES: &str = "indexes";
+const IMAGE: &str = "image";
+/// For each read of a layer that is indexed.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Digests are sha256 in hex.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Layer {
+    pub(super) digest: String,
+    pub(super) size: u64,
+    pub(super) diff_id: String,
+    /// None if the image came with a bootstrap.
+    pub(super) claim: Option<Claim>,
+}
+
+/// The snapshots whose bootstrap is being made.
+pub(super) type Merges = Mutex<HashMap<u64, Weak<tokio::sync::Mutex<()>>>>;
+
+pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
+    directory.join(INDEXES).join(layer)
+}
+
+/// Returns the layers up to that of a snapshot. Blocks.
+pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> {
+    let path = layout.snapshot(record.id).join(LAYERS);
+    let bytes = input::read(&path, input::MAX_STATE).with_context(|| format!("reading {}", path.display()))?;
+    let mut layers: Vec<Layer> =
+        serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
+    let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
+    let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
+    layers.truncate(own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))? + 1);
+    Ok(layers)
+}
+
+/// The files of an image's lowest layers, until each has its snapshot.
+#[derive(Debug)]
+pub(crate) struct Staged {
+    directory: TempBootstrap,
+    digests: Vec<String>,
+    pub(crate) count: usize,
+}
+
+impl Staged {
+    pub(super) async fn new(scratch: &Path, layers: &[Layer]) -> Result<Self> {
+        let (scratch, text) = (scratch.to_owned(), serde_json::to_vec(layers)?);
+        let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
+        let directory = blocking(move || {
+            let directory = TempBootstrap::new(&scratch)?;
+            [INDEXES, IMAGE].iter().try_for_each(|name| private::create_dir(&directory.path().join(name)))?;
+            private::write(&directory.path().join(LAYERS), text)?;
+            Ok(directory)
+        });
+        Ok(Self { directory: directory.await?, digests, count: layers.len() })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub(super) fn index(&self, layer: &str) -> PathBuf {
+        index_in(self.path(), layer)
+    }
+
+    pub(super) fn image(&self) -> PathBuf {
+        self.path().join(IMAGE)
+    }
+
+    /// A power cut must not leave a snapshot with partial files. They are synced together, which the file system does in one commit.
+    pub(super) async fn sync(self) -> Result<Self> {
+        let mut files = vec![self.path().join(LAYERS)];
+        for name in [INDEXES, IMAGE] {
+            let mut entries = tokio::fs::read_dir(self.path().join(name)).await?;
+            while let Some(entry) = entries.next_entry().await? {
+                files.push(entry.path());
+            }
+        }
+        try_join_all(files.into_iter().map(|path| blocking(move || Ok(fs::File::open(path)?.sync_data()?)))).await?;
+        Ok(self)
+    }
+
+    /// Gives the new snapshot `id` the files of the layer at `position`. Blocks.
+    pub(crate) fn link(&self, position: usize, layout: &Layout, id: u64) -> io::Result<()> {
+        let snapshot = layout.snapshot(id);
+        fs::hard_link(self.path().join(LAYERS), snapshot.join(LAYERS))?;
+        private::create_dir(&snapshot.join(INDEXES))?;
+        for layer in &self.digests[..=position] {
+            if self.index(layer).exists() && !index_in(&snapshot, layer).exists() {
+                fs::hard_link(self.index(layer), index_in(&snapshot, layer))?;
+            }
+        }
+        if position + 1 == self.count {
+            let image = layout.upper(id).join(IMAGE);
+            private::create_dir(&image)?;
+            for entry in fs::read_dir(self.image())? {
+                entry.and_then(|entry| fs::hard_link(entry.path(), image.join(entry.file_name())))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl PlainImages {
+    /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
+    pub(crate) async fn complete(self: &Arc<Self>, record: &Record) -> Result<(), SnapshotError> {
+        let path = self.layout.upper(record.id).join(bootstrap::PATH);
+        if tokio::fs::try_exists(&path).await.unwrap_or(false) {
+            return Ok(());
+        }
+        let turn = {
+            let mut merges = lock(&self.merges);
+            merges.retain(|_, turn| turn.strong_count() > 0);
+            let turn = merges.get(&record.id).and_then(Weak::upgrade).unwrap_or_default();
+            merges.insert(record.id, Arc::downgrade(&turn));
+            turn
+        };
+        let (own, record) = (self.clone(), record.clone());
+        let image = record.labels.get(labels::IMAGE_REF).cloned().unwrap_or_default();
+        let task = tokio::spawn(async move {
+            let _turn = turn.lock().await;
+            if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record).await }
+        });
+        task.await.unwrap_or_else(|error| Err(anyhow!(error))).map_err(|error| {
+            SnapshotError::Unavailable(format!(
+                "cannot get the files of a base layer that was skipped for {image}: {}; if that lasts, remove that image",
+                text::report(&*error)
+            ))
+        })
+    }
+
+    async fn make_bootstrap(&self, record: Record) -> Result<()> {
+        let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
+        let layers = blocking(move || layers_of(&layout, &own)).await?;
+        let staged = Staged::new(&self.tools.scratch, &layers).await?;
+        for layer in &layers {
+            let (index, new) = (index_in(&snapshot, &layer.digest), staged.index(&layer.digest));
+            if tokio::fs::try_exists(&index).await? {
+                continue;
+            }
+            tracing::info!(
+                layer = layer.digest,
+                size = layer.size,
+                "reading a skipped layer, on which another image stands"
+            );
+            let route = self.route(&record.labels, None, READ_TIMEOUT).await?;
+            let built = self.build(Input::Blob(&route, layer, Urgency::Demand), &new, None).await?;
+            ensure!(built.layer == layer.digest, "sha256:{} has arrived damaged", layer.digest);
+            built.require_index()?;
+            tokio::fs::File::open(&new).await?.sync_data().await?;
+            tokio::fs::rename(&new, &index).await?;
+        }
+        self.merge(&layers, &snapshot, &staged.image()).await?;
+        let staged = staged.sync().await?;
+        Ok(tokio::fs::rename(staged.image(), self.layout.upper(record.id).join(IMAGE)).await?)
+    }
+}

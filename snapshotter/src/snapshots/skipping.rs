@@ -1,0 +1,98 @@
+//! Commits the layers whose download containerd is to skip.
+
+use std::sync::Arc;
+
+use super::directories::make_directory;
+use super::estargz::TempBootstrap;
+use super::plain::Staged;
+use super::plan::Plan;
+use super::{Inner, Result, Snapshots};
+use crate::daemons::bootstrap;
+use crate::labels::{self, Content, Labels, Layer};
+use crate::meta::{Kind, Record};
+use crate::status::{SnapshotError, full_text};
+
+/// What takes the place of a layer's files.
+pub(super) enum Skipped {
+    /// Nothing, for a data layer.
+    Data,
+    Estargz(TempBootstrap),
+    /// The files of its image, and its position in that.
+    Plain(Arc<Staged>, usize),
+}
+
+impl Snapshots {
+    /// Returns the chain ID and the replacement of an eStargz or plain layer that can be read lazily.
+    pub(super) async fn skip(
+        &self,
+        kind: Kind,
+        plan: &Plan,
+        layer: &Layer,
+        labels: &Labels,
+        parent: Option<&Record>,
+    ) -> Option<(String, Skipped)> {
+        let target = layer.target.clone().filter(|_| kind == Kind::Active && layer.content == Content::Files)?;
+        if let (Plan::Index { table, below, .. }, Some(indexer)) = (plan, &self.inner.indexer)
+            && !parent.is_some_and(|parent| labels::is_skipped(&parent.labels))
+        {
+            let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
+            match indexer.index(table, labels, below).await {
+                Ok(temp) => return Some((target, Skipped::Estargz(temp))),
+                Err(error) => {
+                    let error = full_text(&error);
+                    tracing::warn!(layer = table.layer, error, "an eStargz layer is unpacked instead of read lazily");
+                }
+            }
+        }
+        let (staged, position) = self.inner.plain.get()?.stage(labels, parent).await?;
+        Some((target, Skipped::Plain(staged, position)))
+    }
+
+    /// Commits a layer that needs no download, and returns the `AlreadyExists` that containerd expects.
+    pub(super) async fn supply(
+        &self,
+        target: String,
+        key: String,
+        parent: String,
+        mut labels: Labels,
+        skipped: Skipped,
+    ) -> SnapshotError {
+        let (mark, is_top) = match &skipped {
+            Skipped::Data => (None, false),
+            Skipped::Estargz(_) => (Some("true"), false),
+            Skipped::Plain(staged, position) => (Some(labels::SKIPPED), position + 1 == staged.count),
+        };
+        labels.extend(mark.map(|mark| (labels::STARGZ_LAYER.to_owned(), mark.to_owned())));
+        let name = target.clone();
+        let supplied = self.blocking(move |inner| {
+            let mut made = None;
+            let leftover =
+                inner.meta.supply(&name, &key, &parent, &labels, |id| inner.place(*made.insert(id), &skipped))?;
+            leftover.into_iter().for_each(|id| inner.discard_or_warn(id));
+            Ok(made.filter(|_| is_top).map(|id| inner.meta.by_id(id)).transpose()?.flatten())
+        });
+        match supplied.await {
+            Ok(top) => top.iter().for_each(|record| self.inner.daemons.mount_ahead(record)),
+            Err(error) => return error,
+        }
+        tracing::debug!(target, "layer download skipped");
+        SnapshotError::AlreadyExists(target)
+    }
+}
+
+impl Inner {
+    fn place(&self, id: u64, skipped: &Skipped) -> Result<()> {
+        self.make_directories(id, false, None)?;
+        match skipped {
+            Skipped::Data => Ok(()),
+            Skipped::Estargz(temp) => {
+                let path = self.layout.upper(id).join(bootstrap::PATH);
+                make_directory(path.parent().expect("it is below the snapshot"), 0o755)?;
+                temp.put(&path).map_err(SnapshotError::io("placing", &path))
+            }
+            Skipped::Plain(staged, position) => {
+                staged.link(*position, &self.layout, id).map_err(SnapshotError::io("filling", self.layout.snapshot(id)))
+            }
+        }
+    }
+}

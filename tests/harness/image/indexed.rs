@@ -1,0 +1,33 @@
+//! A plain image as the cluster's indexes show it.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use nydus_backend::registry::Client;
+use serde_json::Value;
+
+use super::converted::{Converted, fetch};
+use crate::process::{bin, run};
+
+/// Downloads `repo:tag` into `dir`, and indexes and merges its layers. The inner error says why a layer has no index.
+pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<Result<Converted, String>> {
+    let (blobs, image) = (dir.join("blobs"), dir.join("image"));
+    [&blobs, &image].into_iter().try_for_each(fs::create_dir_all)?;
+    let manifest: Value = serde_json::from_slice(&client.manifest(repo, tag).await?.bytes)?;
+    let mut merge = Command::new(bin("nydus-image")?);
+    merge.args(["index", "merge", "--output"]).arg(&image);
+    for layer in manifest["layers"].as_array().context("a manifest has layers")? {
+        let (digest, bytes) = fetch(client, repo, layer).await?;
+        let (layer, index) = (blobs.join(&digest), dir.join(&digest));
+        fs::write(&layer, bytes)?;
+        let mut build = Command::new(bin("nydus-image")?);
+        let built = run(build.args(["index", "build", "--output"]).arg(&index).stdin(File::open(layer)?))?;
+        let built: Value = serde_json::from_str(&built)?;
+        let Some(diff_id) = built["diff_id"].as_str() else { return Ok(Err(built["refusal"].to_string())) };
+        merge.arg(format!("{digest}:{diff_id}:{}", index.display()));
+    }
+    run(&mut merge)?;
+    Ok(Ok(Converted { manifest, bootstrap: image.join("image.boot"), blobs }))
+}

@@ -1,0 +1,35 @@
+//! Images that bring their own index.
+
+use nydus_tests::process::nydusify;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nydus_variant_is_found_and_its_base_serves_other_images() -> Result<()> {
+    let Some(site) = Site::new("plain-detect")? else { return Ok(()) };
+    let base = [smoke::layers()?, vec![Layer::of(&[file("doomed", "x")])?]].concat();
+    let on_base = |top: Layer| [base.clone(), vec![top]].concat();
+    let patched = site.push("patched", &on_base(Layer::of(&[file("patch", "new\n")])?)).await?;
+    for (key, flag, tag) in
+        [("enable_index_detect", "--merge-platform", "both"), ("enable_referrer_detect", "--with-referrer", "1")]
+    {
+        let app = on_base(Layer::of(&[empty(".wh.doomed"), file("app", key)])?);
+        site.push(key, &app).await?;
+        let [source, target] = ["1", "both"].map(|tag| format!("{}/{key}:{tag}", site.registry.host));
+        run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg(flag))?;
+        let (node, image) =
+            (Node::start(&site.scratch.dir(tag)?, &site.setup(&[key]))?, format!("{}/{key}:{tag}", site.link.host));
+        node.cri().await?.pull(&image).await?;
+        ensure!(!has(&node, &base[0])?, "{}", node.snapshotter.log());
+        let script = format!("test -e /app -a ! -e /doomed || exit 1\n{}", smoke::CHECK);
+        ensure!(output(&node, &image, &script)?.ends_with("checked\n"));
+
+        node.cri().await?.pull(&patched).await?;
+        ensure!(output(&node, &patched, "test ! -e /app && cat /patch /doomed")? == "new\nx");
+    }
+
+    let node = Node::start(&site.scratch.dir("off")?, &site.setup(&[]))?;
+    node.cri().await?.pull(&format!("{}/enable_index_detect:both", site.link.host)).await?;
+    ensure!(has(&node, &base[0])?, "the keys are on by default");
+    Ok(())
+}

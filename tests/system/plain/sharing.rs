@@ -1,0 +1,87 @@
+//! What containerd has is shared.
+
+use nydus_tests::node::containerd::Containerd;
+
+use super::*;
+
+const SHARED: &str = "image of the content store shared";
+
+/// Makes containerd's pulls go through its mirror, tags too, or past it.
+fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
+    let mirror = mirror.map(|url| format!("[host.\"{url}\"]\ncapabilities = [\"pull\", \"resolve\"]\n"));
+    let text = format!("server = \"http://{registry}\"\n{}", mirror.unwrap_or_default());
+    Ok(std::fs::write(containerd.dir.join("certs.d").join(registry).join("hosts.toml"), text)?)
+}
+
+fn allocated(node: &Node) -> Result<u64> {
+    let du = run(std::process::Command::new("du").args(["-sB1"]).arg(node.dir.join("p2p/blobs")))?;
+    Ok(du.split_whitespace().next().context("du prints a number")?.parse()?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
+    let Some(mut site) = Site::new("plain-store")? else { return Ok(()) };
+    let layers = [noise("small", 1, 1000)?, noise("large", 2, 20 * MIB)?, debian::pause(&site.scratch.dir("pause")?)?];
+    let (image, setup) = (site.push("lib/app", &layers).await?, site.setup(&[]));
+    let [mut first] = site.cluster([&setup])?;
+    set_hosts(&first.containerd, &site.link.host, None)?;
+    first.cri().await?.pull(&image).await?;
+    run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "tagged")]))?;
+    await_log(&first, SHARED, 2)?;
+    ensure!(allocated(&first)? < 2 * MIB, "the mirror has a copy of {} bytes", allocated(&first)?);
+
+    site.link.block();
+    first.mirror.crash()?;
+    first.restart_mirror()?;
+    let second = site.join(&setup)?;
+    [&first, &second].iter().try_for_each(|node| node.wait_for_members(2))?;
+    set_hosts(&second.containerd, &site.link.host, Some(&second.mirror_url))?;
+    let cri = second.cri().await?;
+    cri.pull(&image).await.with_context(|| second.mirror.log())?;
+    ensure!(cri.pull(&image.replace("app", "tagged")).await.is_err(), "a name that was only tagged was shared");
+
+    // The second mirror frees its copy, and the first forgets what containerd deletes.
+    until(&second, || Ok(allocated(&second)? < 2 * MIB))?;
+    site.link.unblock();
+    for node in [&first, &second] {
+        node.cri().await?.remove_image(&image).await?;
+        until(node, || Ok(!has(node, &layers[1])?))?;
+    }
+    cri.pull(&image).await.with_context(|| second.mirror.log())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_and_private_content_is_not_served() -> Result<()> {
+    use nydus_tests::node::Private;
+    use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
+    use nydus_tests::registry::authority::Authority;
+
+    let Some(mut site) = Site::new("plain-closed")? else { return Ok(()) };
+    let layers = [noise("sound", 3, 6 * MIB)?, noise("damaged", 4, 2 * MIB)?];
+    site.push("team/app", &layers).await?;
+    let authority = Authority::generate(&site.scratch.dir("authority")?)?;
+    let proxy = AuthProxy::start(&site.registry.host, &authority).await?;
+    let private = Private { ca: authority.ca(), lazy_ca: authority.ca(), docker_config: site.scratch.dir("none")? };
+    let setup = Setup { registry: proxy.host.clone(), private: Some(private), ..site.setup(&[]) };
+    let ([mut first, second], image) = (site.cluster([&setup, &setup])?, format!("{}/team/app:1", proxy.host));
+    first.mirror.crash()?;
+    first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
+    first.snapshotter.crash()?;
+    let stored =
+        run(std::process::Command::new("find").arg(&first.containerd.dir).args(["-name", &digest(&layers[1])]))?;
+    std::fs::write(stored.trim(), vec![1; layers[1].gzip.len()])?;
+    first.restart_mirror()?;
+    first.restart_snapshotter()?;
+    await_log(&first, "does not match its digest", 1)?;
+    await_log(&first, SHARED, 1)?;
+    [&first, &second].iter().try_for_each(|node| node.wait_for_members(2))?;
+
+    proxy.block();
+    for path in ["manifests/1".to_owned(), format!("blobs/sha256:{}", digest(&layers[0]))] {
+        let url = format!("{}/v2/team/app/{path}?ns={}", first.mirror_url, proxy.host);
+        let status = run(std::process::Command::new("curl").args(["-so", "/dev/null", "-w", "%{http_code}", &url]))?;
+        ensure!(status != "200", "a caller without rights got {path}");
+    }
+    proxy.unblock();
+    second.cri().await?.pull_as(&image, USER, PASSWORD).await
+}
