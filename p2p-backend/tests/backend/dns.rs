@@ -114,8 +114,15 @@ async fn failed_or_changed_name_is_resolved_again() {
 
 #[tokio::test]
 async fn name_of_metadata_service_is_blocked() {
-    if !has_private_hosts("name_of_metadata_service_is_blocked").await {
-        return;
+    // In a network of its own, so that a broken guard reaches nothing.
+    if !child::is_child() {
+        let hosts = tempfile::NamedTempFile::new().unwrap();
+        return match child::run_in_network("dns::name_of_metadata_service_is_blocked", hosts.path(), "127.0.0.2/8")
+            .await
+        {
+            Some(output) => child::succeeded(&output),
+            None => needs::skip("a network namespace"),
+        };
     }
     let server = good().await;
     let options = ClientOptions {
