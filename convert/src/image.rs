@@ -8,6 +8,8 @@ mod contents;
 mod copy;
 pub mod create;
 pub mod export;
+#[doc(hidden)]
+pub mod index;
 pub mod inspect;
 pub mod merge;
 pub mod optimize;

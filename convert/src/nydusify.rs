@@ -14,7 +14,7 @@ pub mod progress;
 
 mod artifact;
 mod assembly;
-mod bundle;
+pub(crate) mod bundle;
 mod download;
 mod draft;
 mod gzip;

@@ -12,3 +12,14 @@ pub(crate) fn lower_thread_priority() {
         libc::nice(NICE_INCREMENT);
     }
 }
+
+/// Lets the calling thread, and those that it starts, have CPU and disk only when no other wants them.
+pub(crate) fn make_thread_idle() {
+    const IOPRIO_WHO_PROCESS: libc::c_long = 1;
+    const IOPRIO_IDLE: libc::c_long = 3 << 13;
+    // SAFETY: the only pointer is to a zeroed structure of integers, which outlives the call. A failure has no effect.
+    unsafe {
+        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &std::mem::zeroed::<libc::sched_param>());
+        libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_IDLE);
+    }
+}

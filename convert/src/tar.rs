@@ -15,6 +15,8 @@ use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt as _;
 
+use serde::{Deserialize, Serialize};
+
 mod counted;
 mod header;
 mod pax;
@@ -73,7 +75,7 @@ pub enum TarError {
 }
 
 /// The type of an entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryKind {
     /// A regular file; its bytes follow.
     Regular,
@@ -92,7 +94,7 @@ pub enum EntryKind {
 }
 
 /// One entry, extension headers applied.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The name, as written.
     pub path: Vec<u8>,
@@ -130,7 +132,7 @@ impl Entry {
 }
 
 /// A global pax header. containerd prepares its path as for an entry, before it notices the type.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Global {
     /// The name, as written.
     pub(crate) path: Vec<u8>,

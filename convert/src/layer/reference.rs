@@ -10,6 +10,7 @@ use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{MAX_CHUNK_V2, Reference};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
+use serde::{Deserialize, Serialize};
 
 use super::stream::{LayerCompression, StreamError};
 use super::{Layer, LayerBuilder, Rules};
@@ -17,11 +18,11 @@ pub use crate::compat::reference::*;
 use crate::hashing::Hashing;
 use crate::layer::BodyId;
 use crate::pack::{BodyDigest, fold};
-use crate::tar::{Archive, TarError};
+use crate::tar::{Archive, Entry, Global, TarError};
 use crate::zran::Indexer;
 
 /// The alignment of plain offsets.
-pub(super) const PAGE: u64 = 4096;
+pub(crate) const PAGE: u64 = 4096;
 
 /// An error in indexing a layer.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +88,28 @@ impl<R: Read> Read for Stream<R> {
 
 /// Indexes a gzip stream or tar, reading it to its end.
 pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLayer, ReferenceError> {
+    let ((layer, bodies), reference, tar) = scan(input, chunk_size, |scanner| scanner.layer(rules, true))?;
+    Ok(IndexedLayer { layer, bodies, reference, tar })
+}
+
+/// An entry of a tar, with the global headers before it and the numbers of its chunks. The last step has no entry.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    pub(crate) globals: Vec<Global>,
+    pub(crate) entry: Option<Entry>,
+    pub(crate) chunks: Vec<u32>,
+}
+
+/// Like [`read`], but returns the entries instead of their tree.
+pub(crate) fn list(input: impl Read, chunk_size: u32) -> Result<(Vec<Step>, Reference, Digest), ReferenceError> {
+    scan(input, chunk_size, Scanner::steps)
+}
+
+fn scan<R: Read, T>(
+    input: R,
+    chunk_size: u32,
+    entries: impl FnOnce(&mut Scanner<BufReader<Hashing<R>>>) -> Result<T, ReferenceError>,
+) -> Result<(T, Reference, Digest), ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
@@ -98,7 +121,7 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLa
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
     let mut scanner = Scanner::new(stream, chunk_size);
-    let (layer, bodies) = scanner.layer(rules, true)?;
+    let entries = entries(&mut scanner)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
     let (input, points) = match stream {
@@ -108,7 +131,7 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLa
     let (id, stored_size) = finish(input)?;
     let algorithm = Algorithm::Sha256;
     let reference = Reference { id: id.into(), stored_size, compressor, algorithm, chunks, points };
-    Ok(IndexedLayer { layer, bodies, reference, tar })
+    Ok((entries, reference, tar))
 }
 
 /// Drains the input and returns its digest and size.
@@ -194,6 +217,28 @@ impl<R: Read> Scanner<R> {
         }
         self.archive.drain()?;
         Ok((builder.finish()?, std::mem::take(&mut self.bodies)))
+    }
+
+    fn steps(&mut self) -> Result<Vec<Step>, ReferenceError> {
+        let mut steps = Vec::new();
+        self.bodies.push(None);
+        loop {
+            let (entry, mut chunks) = (self.archive.next_entry()?, Vec::new());
+            if let Some(entry) = entry.as_ref().filter(|entry| LayerBuilder::wants_body(entry)) {
+                if !self.archive.is_whole() {
+                    return Err(ReferenceError::Sparse(entry.name()));
+                }
+                for start in (0..entry.size).step_by(self.chunk_size as usize) {
+                    chunks.push(self.chunk((entry.size - start).min(self.chunk_size.into()), BodyId(0))?.0);
+                }
+            }
+            let is_last = entry.is_none();
+            steps.push(Step { globals: self.archive.take_globals(), entry, chunks });
+            if is_last {
+                self.archive.drain()?;
+                return Ok(steps);
+            }
+        }
     }
 
     fn chunk(&mut self, len: u64, body: BodyId) -> Result<ChunkIndex, ReferenceError> {

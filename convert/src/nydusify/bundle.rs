@@ -124,7 +124,7 @@ pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Extracts all files with their names. Apart from the bootstrap, headers and bodies are limited to `limit` bytes in total.
-pub(super) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+pub(crate) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     let (mut members, mut left) = (Vec::new(), limit);
     while let Some(entry) = archive.next_entry()? {

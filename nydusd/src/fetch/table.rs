@@ -18,8 +18,10 @@ use nydus_registry::{Route, Urgency, input};
 use super::error::ReadError;
 use crate::cache::CacheDir;
 
-/// A larger table file beside the bootstrap is ignored.
-const MAX_FILE_SIZE: u64 = 64 << 20;
+/// A larger table file beside the bootstrap is ignored. The seek points of a gzip layer take up to 6 % of its size.
+const MAX_FILE_SIZE: u64 = 1 << 30;
+/// What the file has beyond the table: padding and a header.
+const PADDING: u64 = 8192;
 
 /// Fetches a chunk table.
 pub type FetchTable = dyn Fn() -> BoxFuture<'static, Result<ChunkTable, ReadError>> + Send + Sync;
@@ -96,7 +98,8 @@ impl Loader {
     fn read_files(&self) -> Option<ChunkTable> {
         let saved = self.dir.load_table(&self.info.id, self.stored.end - self.stored.start);
         saved.and_then(|stored| self.with_digests(BlobTable::read(&self.info, &stored)).ok()).or_else(|| {
-            let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE).ok()?;
+            let stated = self.info.table.as_ref()?.plain_size.saturating_add(PADDING);
+            let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
         })
     }

@@ -5,6 +5,7 @@ mod chunkdict;
 mod compact;
 mod create;
 mod export;
+mod index;
 mod merge;
 mod optimize;
 
@@ -61,6 +62,9 @@ enum Command {
     Optimize(Box<optimize::Optimize>),
     /// Create chunk dictionaries
     Chunkdict(chunkdict::Chunkdict),
+    /// Index plain layers, for the snapshotter
+    #[command(hide = true, subcommand)]
+    Index(index::Index),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -221,6 +225,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Compact(flags) => compact::run(*flags),
         Command::Optimize(flags) => optimize::run(*flags),
         Command::Chunkdict(flags) => chunkdict::run(flags, &mut out),
+        Command::Index(command) => index::run(command, &mut out),
     }
 }
 

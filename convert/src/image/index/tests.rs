@@ -12,7 +12,7 @@ fn gzip(tar: &[u8]) -> Vec<u8> {
 fn tar() -> Vec<u8> {
     let large: Vec<u8> = (0..3_000_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8).collect();
     TarBuilder::of([
-        item("pax_global_header", b'g').body("11 comment=\n"),
+        item("pax_global_header", b'g').body("12 comment=\n"),
         item("d/large", b'0').body(large).record("SCHILY.xattr.user.a", "b"),
         item("d/.wh.gone", b'0').body("x"),
         item("link", b'1').link("d/large"),
@@ -30,7 +30,10 @@ fn indexed(dir: &Path, name: &str, tar: &[u8]) -> Source {
 fn contents_are_stable() {
     let index = Index::of_layer(&gzip(&tar())[..]).unwrap();
     let bytes = postcard::to_allocvec(&(&index.contents.steps, &index.contents.chunks)).unwrap();
-    assert_eq!(Algorithm::Sha256.digest(&bytes).to_string(), "GOLDEN");
+    assert_eq!(
+        Algorithm::Sha256.digest(&bytes).to_string(),
+        "8685920582e04d8317de2a02aa5ea0628b94f0abadd7a9e49bd4b121a48c7f99"
+    );
 }
 
 #[test]

@@ -68,6 +68,12 @@ pub struct Reference {
 impl<W: Write> Sealed<W> {
     /// Writes the chunk table of `reference`, and the sections after it, to a separate object.
     pub fn reference(out: W, form: Form, reference: Reference) -> io::Result<Self> {
+        // The table is zstd regardless of the layer's compression.
+        Self::reference_with(out, form, reference, Compressor::Zstd)
+    }
+
+    /// Like [`Self::reference`], with the table's compressor.
+    pub fn reference_with(out: W, form: Form, reference: Reference, table: Compressor) -> io::Result<Self> {
         let Reference { id, stored_size, compressor, algorithm, chunks, points } = reference;
         let mut out = Hashing::new(out);
         let mut toc = Toc::default();
@@ -82,8 +88,7 @@ impl<W: Write> Sealed<W> {
             features: form.features() | features::ALIGNED | features::CHUNK_INFO_V2 | features::SEPARATE | zran,
             ..BlobInfo::new(id, compressor, algorithm)
         };
-        // The table is always zstd, regardless of the layer's compression.
-        info.table = Some(write_tables(&mut out, form, &info, &chunks, &points, Compressor::Zstd, &mut toc)?);
+        info.table = Some(write_tables(&mut out, form, &info, &chunks, &points, table, &mut toc)?);
         let mut toc_bytes = None;
         if form == Form::Toc {
             toc_bytes = Some(write_toc(&mut out, &toc, &mut info)?);
