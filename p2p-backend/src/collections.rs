@@ -7,6 +7,7 @@ mod address;
 mod artifact;
 mod error;
 mod image;
+mod indexes;
 mod ledger;
 mod listing;
 mod put;
@@ -134,6 +135,10 @@ impl Collections {
         });
         own.driver.keeper.get_or_init(|| Arc::<Self>::downgrade(&own));
         own
+    }
+
+    pub(crate) fn proxy(&self) -> &Arc<Proxy> {
+        &self.proxy
     }
 }
 

@@ -10,6 +10,7 @@ mod manifest_cache;
 mod outage;
 pub(crate) mod prefixed;
 mod profile;
+mod public;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
@@ -158,6 +159,12 @@ impl Proxy {
                     Ok(permit) => {
                         let body = (request.method == Method::PUT).then_some(body);
                         let answer = self.execute(&parsed, &request.headers, body, permit).await;
+                        let answer = match answer {
+                            Err(failure) if failure.is_outage() => {
+                                self.recorded_manifest(&parsed, &failure).await.ok_or(failure)
+                            }
+                            answer => answer,
+                        };
                         let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| apply_preconditions(&request.headers, answer))
                     }

@@ -6,6 +6,7 @@
 
 mod authorize;
 pub(crate) mod blob_reader;
+mod content_store;
 pub(crate) mod context;
 mod documents;
 mod inflight;

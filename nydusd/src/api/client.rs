@@ -256,7 +256,9 @@ impl Client {
     }
 
     /// Returns status and body of a successful response.
-    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
+    /// Returns the body of a successful response. The snapshotter also calls the mirror with it.
+    #[doc(hidden)]
+    pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
         let after = self.timeout;
         match tokio::time::timeout(after, self.exchange(method.clone(), path, body)).await {
             Ok(result) => result,

@@ -1,70 +1,28 @@
 //! Serves the node's mirror the pieces that the cache has byte for byte ([`nydus_registry::offload`]).
 
 use std::io;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use nydus_rafs::{Algorithm, BlobId};
-use nydus_registry::offload::{Listing, MAX_REQUEST, Name, PIECE, Request, TIMEOUT};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use nydus_registry::offload::{Listing, Name, PIECE, Request};
 
-use super::{Daemon, Inner};
+use super::Daemon;
 use crate::cache::CachedBlob;
-use crate::fetch::blocking;
 use crate::instance::{Instance, Spec};
-
-/// Each may hold a piece.
-const MAX_CONNECTIONS: usize = 32;
-/// A predecessor may still have the socket.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Daemon {
     /// Returns `spec` with the socket announced to the mirrors of this machine, and listens if there is one.
     pub(super) fn offering_cache(&self, spec: &Spec) -> Spec {
-        let digest = Algorithm::Blake3.digest(self.0.settings.session.mountpoint.as_os_str().as_encoded_bytes());
-        let (name, mut spec) = (Name(u64::from_le_bytes(std::array::from_fn(|at| digest.0[at]))), spec.clone());
+        let (name, mut spec) = (Name::of(&self.0.settings.session.mountpoint), spec.clone());
         if name.announce(&mut spec.config.backend) {
-            let serving = self.0.ending.clone().run_until_cancelled_owned(serve(Arc::downgrade(&self.0), name));
+            let daemon = Arc::downgrade(&self.0);
+            let images = move || daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
+            let serving = name.serve(move |request| respond(&images(), request));
+            let serving = self.0.ending.clone().run_until_cancelled_owned(serving);
             self.0.offloading.call_once(|| drop(self.0.runtime.spawn(serving)));
         }
         spec
     }
-}
-
-async fn serve(daemon: Weak<Inner>, name: Name) {
-    while daemon.strong_count() > 0 {
-        let Err(error) = accept(&daemon, name).await;
-        tracing::debug!(%error, "cannot serve the mirror; retrying");
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
-async fn accept(daemon: &Weak<Inner>, name: Name) -> io::Result<std::convert::Infallible> {
-    let listener = std::os::unix::net::UnixListener::bind_addr(&name.address()?)?;
-    listener.set_nonblocking(true)?;
-    let (listener, connections) = (UnixListener::from_std(listener)?, Arc::new(Semaphore::new(MAX_CONNECTIONS)));
-    loop {
-        let permit = connections.clone().acquire_owned().await;
-        let (stream, daemon) = (listener.accept().await?.0, daemon.clone());
-        tokio::spawn(async move {
-            let outcome = tokio::time::timeout(TIMEOUT, answer(daemon, stream)).await;
-            if let Err(error) = outcome.unwrap_or_else(|late| Err(late.into())) {
-                tracing::debug!(%error, "request of the mirror failed");
-            }
-            drop(permit);
-        });
-    }
-}
-
-async fn answer(daemon: Weak<Inner>, mut stream: UnixStream) -> io::Result<()> {
-    let mut request = Vec::new();
-    (&mut stream).take(MAX_REQUEST).read_to_end(&mut request).await?;
-    let request: Request = serde_json::from_slice(&request)?;
-    let images = daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
-    let response = blocking(move || respond(&images, request)).await.ok_or(io::ErrorKind::Interrupted)??;
-    stream.write_all(&response).await
 }
 
 fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {

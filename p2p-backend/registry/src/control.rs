@@ -7,6 +7,7 @@
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
 pub mod collections;
+pub mod plain;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The protocol by which a mirror reads pieces from the cache of its node's nydusd, so that it need not keep a copy.
+//! The protocol by which a mirror reads pieces from the cache of its node's nydusd, so that it need not keep a copy. The snapshotter
+//! serves containerd's content store in the same way.
 //!
 //! nydusd listens on an abstract Unix socket, which reaches a mirror in any container of the same network, and names it in the
 //! [`HEADER`] of its requests. A connection carries one [`Request`] as JSON and one response; each ends when its sender shuts down.
@@ -8,10 +9,15 @@ use std::net::Shutdown;
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt};
+use nydus_rafs::Algorithm;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::Semaphore;
 
 use crate::config::Config;
 use crate::http::is_loopback;
@@ -19,13 +25,17 @@ use crate::input;
 
 /// Has the [`Name`] of the caller's socket.
 pub const HEADER: &str = "x-shoal-offload";
-/// The size of a piece. A shorter one, at the end of a blob, is not offloaded.
+/// The size of a piece. nydusd supplies no shorter one, at the end of a blob.
 pub const PIECE: u64 = 1 << 20;
 /// For each step of an exchange. nydusd may have to load an idle image.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes of a request.
 pub const MAX_REQUEST: u64 = 1024;
 const MAX_RESPONSE: u64 = 16 << 20;
+/// Each may hold a piece.
+const MAX_CONNECTIONS: usize = 32;
+/// A predecessor may still have the socket.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Identifies a nydusd, also after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +62,48 @@ pub struct Listing {
 }
 
 impl Name {
+    /// Returns the name of the program that owns `path`.
+    pub fn of(path: &Path) -> Self {
+        let digest = Algorithm::Blake3.digest(path.as_os_str().as_encoded_bytes());
+        Self(u64::from_le_bytes(std::array::from_fn(|at| digest.0[at])))
+    }
+
+    /// Answers requests until it is dropped. `respond` may block.
+    pub async fn serve(self, respond: impl Fn(Request) -> io::Result<Vec<u8>> + Clone + Send + 'static) {
+        loop {
+            let Err(error) = self.accept(respond.clone()).await;
+            tracing::debug!(%error, "cannot serve the mirror; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn accept(
+        self,
+        respond: impl Fn(Request) -> io::Result<Vec<u8>> + Clone + Send + 'static,
+    ) -> io::Result<std::convert::Infallible> {
+        let listener = std::os::unix::net::UnixListener::bind_addr(&self.address()?)?;
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        loop {
+            let permit = connections.clone().acquire_owned().await;
+            let (mut stream, respond) = (listener.accept().await?.0, respond.clone());
+            let answer = async move {
+                let mut request = Vec::new();
+                (&mut stream).take(MAX_REQUEST).read_to_end(&mut request).await?;
+                let request = serde_json::from_slice(&request)?;
+                stream.write_all(&tokio::task::spawn_blocking(move || respond(request)).await??).await
+            };
+            tokio::spawn(async move {
+                if let Err(error) = tokio::time::timeout(TIMEOUT, answer).await.unwrap_or_else(|late| Err(late.into()))
+                {
+                    tracing::debug!(%error, "request of the mirror failed");
+                }
+                drop(permit);
+            });
+        }
+    }
+
     /// Returns the address of its socket.
     pub fn address(self) -> io::Result<SocketAddr> {
         SocketAddr::from_abstract_name(format!("shoal-offload-{}", self.0))

@@ -12,6 +12,7 @@
 mod alternatives;
 mod eviction;
 mod health;
+mod manifests;
 mod priority;
 mod profile;
 mod renewal;

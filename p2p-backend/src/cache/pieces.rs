@@ -322,6 +322,11 @@ impl Claim {
         self.end(Piece::Ready { sum, checked: true, source }, End::Stored);
     }
 
+    /// Ends with the piece in another program's keeping. No byte has passed, so waiting readers look again.
+    pub(crate) fn adopt(mut self, sum: Sum) {
+        self.end(Piece::Ready { sum, checked: true, source: PieceSource::Earlier }, End::Abandoned);
+    }
+
     /// Ends with all bytes received and not cached.
     pub(crate) fn pass(mut self) {
         self.end(Piece::Absent, End::Unstored);

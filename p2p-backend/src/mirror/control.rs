@@ -5,8 +5,10 @@
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
 //! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_registry::control`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_registry::control::collections`] |
+//! | `/indexes`, `/store` | see [`nydus_registry::control::plain`] |
 
 mod collections;
+mod plain;
 
 use std::collections::HashSet;
 use std::io;
@@ -76,6 +78,7 @@ impl Control {
         }
         let router = router
             .with_state(driver.clone())
+            .merge(plain::routes(collections.clone()))
             .merge(collections::routes(collections))
             .layer(DefaultBodyLimit::max(MAX_BODY));
         loop {

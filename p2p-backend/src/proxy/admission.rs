@@ -70,7 +70,7 @@ impl Proxy {
             },
             known => known,
         });
-        let stale = match known {
+        let mut stale = match known {
             Authorization::Fresh(Some(size)) => {
                 count("remembered");
                 self.probe_content(context, size);
@@ -81,12 +81,19 @@ impl Proxy {
             }
             Authorization::Unknown => None,
         };
+        if stale.is_none() && lock(&self.silent).contains_key(context.registry()) {
+            stale = self.public_size(&context.access).await;
+        }
         if let Some(size) = stale.filter(|_| self.is_silent(content)) {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
         let waits_for_whole = context.whole && stale.is_none();
-        match (self.check_in_time(content, first, waits_for_whole).await, stale) {
+        let checked = self.check_in_time(content, first, waits_for_whole).await;
+        if stale.is_none() && checked.as_ref().is_err_and(|error| !error.is_refusal()) {
+            stale = self.public_size(&context.access).await;
+        }
+        match (checked, stale) {
             (Ok(granted), _) => {
                 count("granted");
                 self.probe_content(context, granted.0);

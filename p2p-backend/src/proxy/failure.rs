@@ -67,6 +67,13 @@ impl From<UpstreamError> for Failure {
 }
 
 impl Failure {
+    /// Whether the upstreams have failed, and so have said nothing about the request.
+    pub(super) fn is_outage(&self) -> bool {
+        use UpstreamError::{Broken, Busy, Silent, Unreachable};
+        let (Self::Upstream(error) | Self::Unchecked(error)) = self else { return false };
+        matches!(**error, Busy { .. } | Broken { .. } | Unreachable { .. } | Silent { .. })
+    }
+
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::Request(refused) => refused.status(),

@@ -207,6 +207,26 @@ impl Proxy {
         Some((descriptor.digest, answer))
     }
 
+    /// Answers from the cluster's record of a public image.
+    pub(super) async fn recorded_manifest(&self, parsed: &ParsedRequest, failure: &Failure) -> Option<Response> {
+        let (manifest, age) = self.public_manifest(parsed).await?;
+        if let Failure::Upstream(error) | Failure::Unchecked(error) = failure
+            && error.is_timeout()
+        {
+            // The blobs of this pull then need not wait for the registry too.
+            lock(&self.silent).insert(parsed.registry.clone()?, Instant::now());
+        }
+        tracing::warn!(%failure, repository = parsed.target.repo(), digest = %manifest.digest, "registry unavailable; serving the manifest that a node has");
+        let stale = HeaderMap::from_iter([(STALE, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into())]);
+        Some(manifest_response(&manifest, parsed.head, &stale))
+    }
+
+    /// Whether this node has seen a tag name something else, or nothing.
+    pub(super) fn knows_other_digest(&self, registry: &str, repo: &str, tag: &str, digest: &Digest) -> bool {
+        let key = hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()]);
+        lock(&self.tags).get(&key).is_some_and(|known| known.descriptor.as_ref().map(|it| &it.digest) != Some(digest))
+    }
+
     fn is_granted(&self, access: &Access) -> bool {
         self.driver.auth_cache(|cache, now| cache.lookup(access, now)) != Authorization::Unknown
     }
@@ -296,7 +316,7 @@ pub(super) fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::from_bytes(&lines.join(&b", "[..])).ok().filter(|all| !all.is_empty())
 }
 
-fn digest_of(headers: &HeaderMap) -> Option<Digest> {
+pub(super) fn digest_of(headers: &HeaderMap) -> Option<Digest> {
     headers.get(CONTENT_DIGEST)?.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()
 }
 

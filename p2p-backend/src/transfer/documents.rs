@@ -83,6 +83,21 @@ impl Driver {
         if self.wants_proof() { None } else { self.hint_of_peers(key).await }
     }
 
+    /// The same, but after `limit` this node's copy is the answer. The search goes on, for the next caller.
+    pub(crate) async fn document_of_peers_within(
+        self: &Arc<Self>,
+        key: Digest,
+        limit: Option<Duration>,
+    ) -> Option<Document> {
+        let Some(limit) = limit else { return self.document_of_peers(key).await };
+        let (own, (sender, found)) = (self.clone(), tokio::sync::oneshot::channel());
+        self.spawn(async move { drop(sender.send(own.document_of_peers(key).await)) });
+        match tokio::time::timeout(limit, found).await {
+            Ok(found) => found.ok()?,
+            Err(_) => self.document(copy_key(&key)).await.filter(|_| !self.wants_proof()),
+        }
+    }
+
     /// The same for a document that the caller checks, or that can do no harm.
     pub(crate) async fn hint_of_peers(self: &Arc<Self>, key: Digest) -> Option<Document> {
         let (held, homes) = (self.document(copy_key(&key)).await, self.document_homes(key));

@@ -104,6 +104,10 @@ impl Driver {
         Delivery { reachable: reachable as u64, members: members as u64 }
     }
 
+    pub(super) fn is_forgotten(&self, digest: &Digest) -> bool {
+        self.tombstones.active().contains(digest)
+    }
+
     /// Sets a tombstone.
     pub(super) fn add_tombstone(&self, object: Object, lasts: Duration) {
         self.tombstones.active().insert(object.0);

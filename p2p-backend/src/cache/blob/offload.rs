@@ -1,7 +1,8 @@
 //! Frees the blocks of pieces that nydusd has in its cache byte for byte, and reads them from there.
 //!
 //! An offloaded piece stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
-//! nydusd no longer has it. `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums.
+//! nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in nydusd's place.
+//! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Blob;
 use crate::cache::files::Stamp;
+use crate::cache::inflight::FetchGroup;
 use crate::cache::lock;
+use crate::cache::map::Map;
 use crate::cache::pieces::{PIECE, Sum};
 
 /// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
@@ -73,7 +76,8 @@ impl Blob {
     }
 
     pub(in crate::cache) fn offloaded_bytes(&self) -> u64 {
-        lock(&self.offload).saved.pieces.len() as u64 * PIECE
+        let (pieces, last) = (&lock(&self.offload).saved.pieces, self.pieces().saturating_sub(1));
+        pieces.len() as u64 * PIECE - if pieces.contains(&last) { PIECE - self.length(last) } else { 0 }
     }
 
     pub(super) fn load_offload(&self) {
@@ -87,7 +91,7 @@ impl Blob {
     pub(super) fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = lock(&self.offload).saved.daemon.ok_or(io::ErrorKind::NotFound)?;
         let bytes = daemon.ask(&Request::Read { blob: self.digest.to_string(), piece, sum })?;
-        if bytes.len() as u64 == PIECE { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
+        if bytes.len() as u64 == self.length(piece) { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// Follows nydusd's cache if the blob is quiet at `now`. `gone` gets the pieces that became absent. Blocks.
@@ -126,6 +130,36 @@ impl Blob {
         }
         lock(&self.offload).version = Some(version);
         Ok(())
+    }
+
+    /// Makes `daemon`, which has all pieces with these sums, their holder. Those that are in flight or differ stay as they are.
+    pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
+        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let (files, group, mut claims) = (self.files.open(true)?, FetchGroup::new([0; 32], false), Vec::new());
+        let mut freed = Vec::new();
+        for (piece, sum) in (0..self.pieces()).zip(sums) {
+            match self.ready(piece) {
+                Some((own, _)) => freed.extend((own == *sum && !self.is_offloaded(piece)).then_some(piece)),
+                None => claims.extend(self.claim(piece..piece + 1, &group).0.pop().map(|claim| (claim, *sum))),
+            }
+        }
+        let mut offload = lock(&self.offload);
+        offload.saved.pieces.extend(freed.iter().copied().chain(claims.iter().map(|(claim, _)| claim.piece())));
+        offload.is_dirty |= offload.saved.daemon.replace(daemon) != Some(daemon) || freed.len() + claims.len() > 0;
+        (offload.version, offload.failures) = (None, 0);
+        drop(offload);
+        // Without the records the pieces are absent after a restart, and are adopted again.
+        let mut written = self.write_offload();
+        for (claim, sum) in claims {
+            written =
+                written.and_then(|()| files.map.iter().try_for_each(|map| Map::record(map, claim.piece(), Some(&sum))));
+            self.files.dir.cached.fetch_add(self.length(claim.piece()), Ordering::Relaxed);
+            claim.adopt(sum);
+        }
+        let written = written.and_then(|()| self.free_blocks(&freed));
+        drop(alone);
+        self.files.measure(self.on_disk());
+        written
     }
 
     fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {

@@ -21,8 +21,8 @@ use crate::sources::Listener;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-type Own = State<Arc<Collections>>;
-type Reply = Result<Response, Error>;
+pub(super) type Own = State<Arc<Collections>>;
+pub(super) type Reply = Result<Response, Error>;
 
 #[derive(Deserialize)]
 struct Content {
@@ -58,7 +58,7 @@ impl IntoResponse for Error {
     }
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     // The text of an error may repeat a value, which may be a signed URL.
     serde_json::from_slice(body).map_err(|error| {
         Error::Invalid(format!("malformed request: {}", nydus_registry::text::without_value(&error.to_string())))
