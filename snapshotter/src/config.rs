@@ -13,6 +13,7 @@ use crate::cli::Cli;
 use crate::daemons::{Mode, Recovery};
 use crate::kubernetes;
 use crate::layout::{Layout, fits_socket};
+use crate::snapshots::plain;
 
 mod keys;
 
@@ -24,6 +25,7 @@ const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
 const KUBECONFIG: &str = "/etc/nydus/kubeconfig";
+const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 /// containerd's default socket.
 const IMAGE_SERVICE: &str = "/run/containerd/containerd.sock";
 /// Upstream's default, in MB.
@@ -137,6 +139,11 @@ pub struct Settings {
     /// containerd's socket; `None` finds it from the calling process.
     pub(crate) containerd: Option<PathBuf>,
     pub(crate) kubernetes: kubernetes::Settings,
+    pub(crate) plain: plain::Options,
+    /// The `data_dir` of the node's mirror.
+    pub(crate) mirror: PathBuf,
+    /// Whether the mirror is offered containerd's content store.
+    pub(crate) shares_content: bool,
 }
 
 impl From<Config> for Settings {
@@ -147,11 +154,20 @@ impl From<Config> for Settings {
             providers: None,
             containerd: None,
             kubernetes: kubernetes::Settings::default(),
+            plain: plain::Options::default(),
+            mirror: MIRROR_DIR.into(),
+            shares_content: true,
         }
     }
 }
 
 impl Settings {
+    /// Whether plain images are read lazily by the cluster's index, and whether by a Nydus image in their own.
+    #[doc(hidden)]
+    pub fn lazy_plain_images(&self) -> (bool, bool) {
+        (self.plain.cluster_index, self.plain.index_detect)
+    }
+
     /// Like [`Config::load`].
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let Some(path) = &cli.config else { return Config::resolve(cli, Table::new()) };
@@ -302,7 +318,17 @@ impl Config {
             watches_secrets: keys.flag("remote.auth.enable_kubeconfig_keychain").unwrap_or(false),
             event_node: (keys.flag("kubernetes.events") == Some(true)).then(|| node_name(&keys)).transpose()?,
         };
-        Ok((Settings { config, sync_remove, providers, containerd, kubernetes }, warnings))
+        let plain = plain::Options {
+            cluster_index: keys.flag("experimental.enable_cluster_index").unwrap_or(false),
+            index_detect: keys.flag("experimental.enable_index_detect").unwrap_or(false),
+            referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
+        };
+        let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
+        let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
+        Ok((
+            Settings { config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content },
+            warnings,
+        ))
     }
 }
 

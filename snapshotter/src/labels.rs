@@ -29,6 +29,10 @@ pub const NYDUS_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 pub const TOC_DIGEST: &str = "containerd.io/snapshot/stargz/toc.digest";
 /// The snapshot holds a bootstrap built from a TOC. Only the snapshotter sets this label; it is removed from requests.
 pub const STARGZ_LAYER: &str = "containerd.io/snapshot/stargz";
+/// The value of that label for a plain layer whose download was skipped.
+pub(crate) const SKIPPED: &str = "plain";
+/// Digest of the image's manifest.
+pub(crate) const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-digest";
 /// Overrides `complete_after` for the image of a bootstrap layer: seconds, or `never`.
 pub(crate) const COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
 /// Requests the overlay option `volatile`.
@@ -51,7 +55,7 @@ pub enum Content {
     Data,
     /// A RAFS bootstrap, from which the image is mounted.
     Bootstrap,
-    /// An eStargz layer whose files stay in the registry, with the bootstrap of the image up to it.
+    /// An eStargz or plain layer whose files stay in the registry, with the bootstrap of the image up to it.
     Indexed,
 }
 
@@ -175,9 +179,14 @@ pub fn data_blob(labels: &Labels) -> Option<String> {
     matches!(content(labels), Content::Data | Content::Indexed).then(|| hex_of(digest))?
 }
 
-/// Returns the blob ID of an eStargz layer.
+/// Returns the blob ID of an eStargz or plain layer.
 pub(crate) fn indexed_blob(labels: &Labels) -> Option<String> {
-    table(labels).map(|table| table.layer)
+    hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)
+}
+
+/// Whether the snapshot is a plain layer whose download was skipped.
+pub(crate) fn is_skipped(labels: &Labels) -> bool {
+    labels.get(STARGZ_LAYER).is_some_and(|value| value == SKIPPED)
 }
 
 /// Returns the image that the layer was pulled for, if the client sent a valid reference.
@@ -187,11 +196,11 @@ pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
 
 fn table(labels: &Labels) -> Option<Toc> {
     let toc = hex_of(labels.get(TOC_DIGEST)?)?.parse().ok()?;
-    Some(Toc { layer: hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)?, toc })
+    Some(Toc { layer: indexed_blob(labels)?, toc })
 }
 
 /// Returns the hex part of a SHA-256 digest.
-fn hex_of(digest: &str) -> Option<String> {
+pub(crate) fn hex_of(digest: &str) -> Option<String> {
     let hex = digest.strip_prefix("sha256:")?;
     (hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase()))
         .then(|| hex.to_owned())

@@ -4,6 +4,7 @@
 //! root/ metadata.redb                          the snapshot database
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
+//!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
@@ -12,7 +13,7 @@
 //!       socket/<daemon>/api.sock               nydusd's API
 //!       socket/own.sock                        the snapshotter's API for nydusd (credentials, sources) and nydusctl (images)
 //!       logs/<daemon>/nydusd.log
-//!       index/                                 temporary files of eStargz indexing
+//!       index/                                 temporary files of indexes and bootstraps
 //!       cache/                                 blob caches, unless the template names another directory
 //! ```
 //!

@@ -74,6 +74,8 @@ pub(crate) struct Repositories {
     address: OnceLock<Address>,
     /// The process of the containerd that connected last.
     caller: watch::Sender<Option<i32>>,
+    /// containerd, after each change of its images.
+    changes: watch::Sender<Option<Containerd>>,
     /// Locked while a scan runs.
     scanner: Mutex<Scanner>,
     /// All names of each lazy snapshot at the last scan, pulled or not.
@@ -107,8 +109,12 @@ struct LazySnapshot {
 
 impl Repositories {
     pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
-        let (address, caller, scanner, names, layers, warned, awaited) = Default::default();
-        Self { meta, keychain, address, caller, scanner, names, layers, warned, awaited }
+        let (address, caller, changes, scanner, names, layers, warned, awaited) = Default::default();
+        Self { meta, keychain, address, caller, changes, scanner, names, layers, warned, awaited }
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<Option<Containerd>> {
+        self.changes.subscribe()
     }
 
     /// Records the process behind a new connection, if it is containerd.
@@ -153,7 +159,7 @@ impl Repositories {
         let scans = async {
             loop {
                 changed.notified().await;
-                self.scan().await?;
+                self.changes.send_replace(Some(self.scan().await?));
             }
         };
         tokio::select! {
@@ -381,7 +387,7 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
 }
 
 /// Whether the labels of an image's target say that it was pulled by this name. They have the host without its port.
-fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
+pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
     let registry = name.split('/').next().unwrap_or_default();
     let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
     let label = labels.get(&format!("containerd.io/distribution.source.{}", host.trim_matches(['[', ']'])));
@@ -425,7 +431,7 @@ async fn chain_ids(containerd: &Containerd, target: &Target) -> Result<BTreeSet<
 }
 
 /// Turns diff IDs into chain IDs, as the OCI image specification defines them.
-fn chain(mut ids: Vec<String>) -> Vec<String> {
+pub(crate) fn chain(mut ids: Vec<String>) -> Vec<String> {
     for at in 1..ids.len() {
         ids[at] = format!("sha256:{}", Algorithm::Sha256.digest(format!("{} {}", ids[at - 1], ids[at]).as_bytes()));
     }

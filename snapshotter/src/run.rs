@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use nydus_registry::offload::Name;
 use nydus_registry::private::is_full;
 use nydusd::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,11 +28,14 @@ use crate::daemons::{self, Daemons};
 use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
+use crate::mirror::Mirror;
 use crate::repositories::Address;
+use crate::sharing::Sharing;
 use crate::snapshots::Snapshots;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
 use crate::snapshots::overlay;
+use crate::snapshots::plain::PlainImages;
 use crate::status::full_text;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
@@ -48,7 +52,8 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings { mut config, sync_remove, providers, containerd, kubernetes } = settings;
+    let Settings { mut config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content } =
+        settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
@@ -105,7 +110,14 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
         None => None,
     };
-    let repositories = daemons.repositories();
+    let (repositories, mirror) = (daemons.repositories(), Mirror::at(&mirror));
+    let is_indexing = plain.cluster_index;
+    let plain =
+        PlainImages::start(plain, indexer.clone(), mirror.clone(), layout.clone(), meta.clone(), daemons.clone());
+    if shares_content || is_indexing {
+        let name = shares_content.then(|| Name::of(layout.root()));
+        tokio::spawn(Sharing { mirror, meta: meta.clone(), plain: plain.clone(), name }.run(repositories.changes()));
+    }
     tokio::spawn(
         repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
     );
@@ -127,8 +139,9 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         config.volatile,
         daemons.clone(),
         cache.clone(),
-        indexer,
+        config.estargz.then_some(indexer),
     );
+    snapshots.set_plain(plain);
     snapshots.wait_for_removals(sync_remove);
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
@@ -264,17 +277,14 @@ fn nydusd(config: &Config) -> Result<PathBuf> {
         .with_context(|| format!("{} not found next to the snapshotter or on PATH: set --nydusd", name.display()))
 }
 
-/// Returns the eStargz indexer, unless it is disabled.
+/// Returns the indexer of eStargz layers, whose settings also serve for plain ones.
 fn indexer(
     config: &Config,
     template: &Template,
     layout: &Layout,
     work_dir: &Path,
     keychain: &Keychain,
-) -> Result<Option<Indexer>> {
-    if !config.estargz {
-        return Ok(None);
-    }
+) -> Result<Indexer> {
     let scratch = layout.index();
     if let Err(error) = fs::remove_dir_all(&scratch)
         && error.kind() != std::io::ErrorKind::NotFound
@@ -287,14 +297,14 @@ fn indexer(
     if builder.is_none() && config.nydus_image.is_some() {
         tracing::warn!(program = %name.display(), "nydus-image not found: eStargz layers will be unpacked");
     }
-    Ok(Some(Indexer {
+    Ok(Indexer {
         builder,
         template: template.clone(),
         work_dir: work_dir.to_owned(),
         skip_verify: config.skip_verify,
         keychain: keychain.clone(),
         scratch,
-    }))
+    })
 }
 
 /// Returns the blob cache directory, and whether it is private to this snapshotter.

@@ -11,30 +11,34 @@ mod imports;
 mod lower;
 pub mod mounts;
 pub mod overlay;
+pub(crate) mod plain;
 pub mod plan;
+mod skipping;
 mod walks;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::daemons::{Daemons, Lower, bootstrap};
-use crate::labels::{self, Content, IdMap, Labels, Layer, Toc};
+use crate::daemons::{Daemons, Lower};
+use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
-use crate::status::{SnapshotError, full_text};
+use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 use cache::Cache;
-use directories::make_directory;
-use estargz::{Indexer, TempBootstrap};
+use estargz::Indexer;
 use filter::{Filters, Subject as FilterSubject};
+use lower::Use;
 use mounts::{Chain, Mount, Overlay, Subject};
+use plain::PlainImages;
 use plan::Plan;
+use skipping::Skipped;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
@@ -58,6 +62,7 @@ struct Inner {
     cache: Arc<Cache>,
     /// If `None`, eStargz layers are unpacked.
     indexer: Option<Indexer>,
+    plain: OnceLock<Arc<PlainImages>>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
@@ -79,10 +84,25 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (walks, removal_lock, sync_remove) = Default::default();
-        let inner =
-            Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removal_lock, sync_remove };
+        let (plain, walks, removal_lock, sync_remove) = Default::default();
+        let inner = Inner {
+            meta,
+            layout,
+            overlay,
+            always_volatile,
+            daemons,
+            cache,
+            indexer,
+            plain,
+            walks,
+            removal_lock,
+            sync_remove,
+        };
         Self { inner: Arc::new(inner) }
+    }
+
+    pub(crate) fn set_plain(&self, plain: Arc<PlainImages>) {
+        self.inner.plain.get_or_init(|| plain);
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
@@ -123,25 +143,21 @@ impl Snapshots {
             }
         }
         let (mut plan, mut ancestors) = self.plan(kind, &key, &parent, &layer).await?;
-        if let Plan::Index { target, table, below } = &plan {
-            if let Some(temp) = self.index(table, &labels, *below).await {
-                labels.insert(labels::STARGZ_LAYER.to_owned(), "true".to_owned());
-                let target = target.clone();
-                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, Some(&temp))).await?;
-                unreachable!("supplying a layer always ends in AlreadyExists")
-            }
+        if let Some((target, skipped)) = self.skip(kind, &plan, &layer, &labels, ancestors.first()).await {
+            return Err(self.supply(target, key, parent, labels, skipped).await);
+        }
+        if let Plan::Index { .. } = plan {
             layer.table = None;
             (plan, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
         }
         let (chain, served) = match plan {
             Plan::Supply { target } => {
                 self.inner.daemons.start_ahead();
-                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, None)).await?;
-                unreachable!("supplying a layer always ends in AlreadyExists")
+                return Err(self.supply(target, key, parent, labels, Skipped::Data).await);
             }
             Plan::Index { .. } => unreachable!("only a layer with a table is indexed"),
             Plan::Unpack(chain) => (chain, None),
-            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer, true).await?)),
+            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer, Use::New).await?)),
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
@@ -179,7 +195,7 @@ impl Snapshots {
             Plan::Unpack(chain) => (chain, None),
             Plan::Serve { chain, image } => {
                 let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
-                (chain, Some(self.serve(image, &ancestors, &layer, was_on_erofs).await?))
+                (chain, Some(self.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?))
             }
         };
         let (served, lower) = served.unzip();
@@ -199,23 +215,6 @@ impl Snapshots {
         self.blocking(move |inner| inner.plan(kind, &key, &parent, &layer)).await
     }
 
-    /// Builds the bootstrap of an eStargz layer, or logs why that failed.
-    async fn index(&self, table: &Toc, labels: &Labels, below: Option<u64>) -> Option<TempBootstrap> {
-        let indexer = self.inner.indexer.as_ref()?;
-        let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
-        match indexer.index(table, labels, below).await {
-            Ok(temp) => Some(temp),
-            Err(error) => {
-                tracing::warn!(
-                    layer = table.layer,
-                    error = full_text(&error),
-                    "an eStargz layer is unpacked instead of read lazily"
-                );
-                None
-            }
-        }
-    }
-
     /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
     /// call.
     ///
@@ -229,6 +228,9 @@ impl Snapshots {
         self.inner.daemons.containers_changed();
         if labels::content(&record.labels) == Content::Bootstrap {
             self.inner.daemons.mount_ahead(&record);
+        }
+        if let Some(plain) = self.inner.plain.get() {
+            plain.index_unpacked(&record).await;
         }
         let snapshots = self.clone();
         tokio::spawn(async move {
@@ -417,30 +419,6 @@ impl Inner {
         let root = (map.root_user, map.root_group);
         let found = fs::metadata(self.layout.upper(record.id));
         Ok(root != (0, 0) && found.is_ok_and(|found| (found.uid(), found.gid()) == root))
-    }
-
-    /// Commits a layer that needs no download, with its bootstrap if it has one, and returns the `AlreadyExists` that containerd expects.
-    fn supply(
-        &self,
-        target: &str,
-        key: &str,
-        parent: &str,
-        labels: &Labels,
-        bootstrap: Option<&TempBootstrap>,
-    ) -> Result<()> {
-        let make = |id| {
-            self.make_directories(id, false, None)?;
-            let Some(temp) = bootstrap else { return Ok(()) };
-            let path = self.layout.upper(id).join(bootstrap::PATH);
-            make_directory(path.parent().expect("it is below the snapshot"), 0o755)?;
-            temp.put(&path).map_err(SnapshotError::io("placing", &path))
-        };
-        let leftover = self.meta.supply(target, key, parent, labels, make)?;
-        if let Some(id) = leftover {
-            self.discard_or_warn(id);
-        }
-        tracing::debug!(target, "layer download skipped");
-        Err(SnapshotError::AlreadyExists(target.to_owned()))
     }
 
     fn mounts(&self, record: &Record, layer: &Layer, chain: &Chain, image: Option<&Lower>) -> Vec<Mount> {

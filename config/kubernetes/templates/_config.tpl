@@ -81,6 +81,10 @@ version: 1
 daemon: {nydusd_config: /etc/nydus/config.json}
 log: {log_to_stdout: true}
 system: {enable: true}
+mirror: {data_dir: {{ printf "%s/data" (include "shoal.mirrorDirectory" .) | quote }}}
+{{- if .Values.lazyPlainImages }}
+experimental: {enable_cluster_index: true}
+{{- end }}
 {{- if include "shoal.metrics" . }}
 metrics: {address: ":9110"}
 {{- end }}

@@ -13,8 +13,6 @@ use crate::meta::{Kind, Record};
 use crate::repositories::Name;
 use crate::status::SnapshotError;
 
-const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-digest";
-
 #[derive(Debug, Serialize)]
 pub(super) struct Inventory {
     root: PathBuf,
@@ -61,7 +59,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         if covered.contains(&id) && known.is_empty() && instance.is_none() {
             continue;
         }
-        let (mut names, mut digests) = (BTreeSet::new(), BTreeSet::from_iter(labels.get(MANIFEST_DIGEST).cloned()));
+        let (mut names, mut digests) =
+            (BTreeSet::new(), BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned()));
         for Name { name, digest } in known {
             digests.insert(digest);
             // CRI also names each image by the digest of its configuration.

@@ -89,13 +89,17 @@ pub struct TempBootstrap {
 }
 
 impl TempBootstrap {
-    fn new(scratch: &Path) -> Result<Self, IndexError> {
+    pub(super) fn new(scratch: &Path) -> Result<Self, IndexError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let directory = scratch.join(name);
         nydus_registry::private::create_dir(&directory)
             .map_err(|source| IndexError::Io { path: directory.clone(), source })?;
         Ok(Self { directory })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.directory
     }
 
     fn bootstrap(&self) -> PathBuf {
@@ -173,7 +177,7 @@ impl Indexer {
 }
 
 /// Condenses the error output of `nydus-image` into one line.
-fn error_summary(stderr: &[u8]) -> String {
+pub(super) fn error_summary(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let from = lines.iter().position(|line| line.starts_with("Error:")).unwrap_or(0);

@@ -9,9 +9,16 @@ use std::{fs, io};
 use super::mounts::Chain;
 use super::{Inner, Owner, Result, Snapshots};
 use crate::daemons::Lower;
-use crate::labels::Layer;
+use crate::labels::{self, Layer};
 use crate::meta::Record;
 use crate::status::SnapshotError;
+
+/// The snapshot that needs an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Use {
+    New,
+    Again { was_on_erofs: bool },
+}
 
 impl Snapshots {
     /// Mounts `image` if necessary, and returns the owner of its root.
@@ -20,10 +27,16 @@ impl Snapshots {
         image: u64,
         ancestors: &[Record],
         layer: &Layer,
-        may_use_erofs: bool,
+        purpose: Use,
     ) -> Result<(Owner, Lower)> {
         let (daemons, map) = (&self.inner.daemons, layer.id_map.as_ref());
         let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
+        let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
+        if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&record.labels)) {
+            // The kernel parses no metadata that rests on another node's word.
+            may_use_erofs &= plain.is_proved(record, purpose == Use::New).await?;
+            plain.complete(record).await?;
+        }
         if may_use_erofs && let Some(lower) = daemons.erofs_lower(record, map).await? {
             return Ok(lower);
         }

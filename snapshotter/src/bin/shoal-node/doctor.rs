@@ -99,7 +99,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     count += found.print("disk");
 
     if let Some((name, template)) = options.image.as_ref().zip(template) {
-        image::check(found, name, template, node, config).await;
+        image::check(found, name, template, node, &settings).await;
         if count > 0 {
             found.note("provided that the problems above are fixed");
         }

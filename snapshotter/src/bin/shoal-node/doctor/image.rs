@@ -6,7 +6,7 @@ use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, 
 use nydus_registry::{Credential, text};
 use nydus_snapshotter::auth::credentials::ResolvedCredential;
 use nydus_snapshotter::auth::keychain::Keychain;
-use nydus_snapshotter::config::Config;
+use nydus_snapshotter::config::{Config, Settings};
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, TOC_DIGEST};
 use nydusd::config::Template;
@@ -21,11 +21,12 @@ pub(super) async fn check(
     name: &str,
     template: Template,
     node: &Node,
-    config: &Config,
+    settings: &Settings,
 ) -> Option<()> {
+    let config = &settings.config;
     let image: Reference = found.check(name.parse().map_err(Into::into), "name an image as a pod does")?;
     let path = config.template.display();
-    let (origin, mirror) = found.check(clients(&image, template, config), format!("correct {path}"))?;
+    let (origin, mirror) = found.check(clients(&image, template, &settings.config), format!("correct {path}"))?;
 
     // The mirror may reach a registry that nydusd alone cannot, such as one without TLS.
     let mut source = &origin;
@@ -71,7 +72,7 @@ pub(super) async fn check(
         }
     };
 
-    let format = format(found, &image, &manifest.layers, hides_nydus, config)?;
+    let format = format(found, &image, &manifest.layers, hides_nydus, settings)?;
     // A Nydus image without files has only its bootstrap, which containerd downloads.
     let blob = manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
     if let Some(blob) = blob.filter(|_| !is_private) {
@@ -97,19 +98,27 @@ fn format(
     image: &Reference,
     layers: &[Descriptor],
     hides_nydus: bool,
-    config: &Config,
+    settings: &Settings,
 ) -> Option<&'static str> {
     let has = |layer: &Descriptor, key: &str| layer.annotations.contains_key(key);
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
+    let ((indexes, detects), config) = (settings.lazy_plain_images(), &settings.config);
+    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
     let (why, fix) = if layers.iter().any(|layer| has(layer, NYDUS_BOOTSTRAP)) {
         return Some("Nydus");
+    } else if hides_nydus && detects {
+        return Some("by the Nydus image in its index");
+    } else if indexes
+        && layers.first().is_some_and(|layer| layer.media_type.ends_with("gzip") && !has(layer, TOC_DIGEST))
+    {
+        return Some("once a node of the cluster has indexed it, unless it is small");
     } else if hides_nydus {
         (
             "containerd takes the original from an index that has both",
-            "convert it without --merge-platform, to a tag of its own",
+            "set experimental.enable_index_detect, or convert it without --merge-platform, to a tag of its own",
         )
     } else if !layers.iter().any(|layer| has(layer, TOC_DIGEST)) {
-        ("it is neither a Nydus nor an eStargz image", &*convert)
+        ("it is neither a Nydus nor an eStargz image", &*or_index)
     } else if !has(&layers[0], TOC_DIGEST) {
         ("its lowest layer is not eStargz", &*convert)
     } else if !config.estargz {

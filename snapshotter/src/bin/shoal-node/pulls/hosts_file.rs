@@ -21,8 +21,11 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     // containerd 1.x takes a file without hosts for none, and so has read the certificates beside it.
     defaults.retain(|key, _| hosts.is_none() && !file.contains_key(key));
     let mut block = lines(&defaults);
-    // Without `resolve`, tags are looked up where they were before.
-    block += &format!("[host.\"{url}\"]\ncapabilities = [\"pull\"]\n");
+    // An operator's own mirror may be the only one that reaches the registry, or has the tag.
+    let server = file.get("server").and_then(Value::as_str).map(|server| server.trim_end_matches('/'));
+    let has_mirrors = hosts.into_iter().flat_map(Table::keys).any(|host| Some(host.trim_end_matches('/')) != server);
+    block +=
+        &format!("[host.\"{url}\"]\ncapabilities = [\"pull\"{}]\n", if has_mirrors { "" } else { ", \"resolve\"" });
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
     let sections = hosts.into_iter().flat_map(Table::values).filter_map(Value::as_table).chain([&file, &defaults]);
