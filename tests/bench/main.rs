@@ -1,11 +1,11 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
-//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
 //! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,plain,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -26,6 +26,7 @@ mod idle_images;
 mod limits;
 mod many_blobs;
 mod models;
+mod plain;
 mod reboot;
 mod series;
 mod sources;
@@ -71,8 +72,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 14] = [
+    const PARTS: [&str; 15] = [
         "starts",
+        "plain",
         "bulk",
         "cold",
         "warm",
@@ -124,7 +126,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         limits::run(fixture::rounds()?).await?;
     }
     let parts: Vec<&str> =
-        parts.into_iter().filter(|part| ["starts", "cold", "warm", "conversion"].contains(part)).collect();
+        parts.into_iter().filter(|part| ["starts", "plain", "cold", "warm", "conversion"].contains(part)).collect();
     if parts.is_empty() {
         return Ok(());
     }
@@ -133,6 +135,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     for part in parts {
         match part {
             "starts" => starts::run(&fixture).await?,
+            "plain" => plain::run(&fixture).await?,
             "cold" => cold::run(&fixture).await?,
             "warm" => warm::run(&fixture).await?,
             _ => conversion::run(&fixture)?,

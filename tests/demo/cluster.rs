@@ -9,6 +9,7 @@ use nydus_tests::node::runner::Runner;
 use nydus_tests::node::{Node, Setup, SwarmSettings};
 use nydus_tests::registry::throttling_proxy::ThrottlingProxy;
 use nydus_tests::scratch::Scratch;
+use serde_json::Value;
 
 use crate::table::Row;
 
@@ -28,6 +29,7 @@ impl Swarm {
             let member = SwarmSettings::new(scratch.path(), &seeds)?;
             seeds.push(member.listen.clone());
             let setup = Setup { upstream_mirrors: Vec::new(), member: Some(member), ..setup.clone() };
+            let setup = Setup { shares_content: true, experimental: vec!["enable_cluster_index"], ..setup };
             let node = Node::start(&scratch.dir(&name)?, &setup)?;
             let runner =
                 Runner::new(&node.containerd, "nydus", &scratch.dir(&format!("{name}/logs"))?, interrupted).await?;
@@ -36,6 +38,23 @@ impl Swarm {
         }
         nodes.iter().try_for_each(|(node, _)| node.wait_for_members(NODES))?;
         Ok(Self { nodes })
+    }
+
+    /// Runs an unconverted image on the first node, waits for the indexes of its `layers`, and runs it on the second.
+    pub(crate) async fn run_plain(
+        &mut self,
+        (label, command): &(&'static str, Vec<String>),
+        image: &str,
+        layers: &[Value],
+    ) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for ((node, runner), place) in self.nodes.iter_mut().zip(["OCI, indexes", "OCI, lazy"]) {
+            rows.push(Row::of_member(format!("{place}, {label}"), command, runner, node, image).await?);
+            if rows.len() == 1 {
+                node.wait_for_indexes(layers)?;
+            }
+        }
+        Ok(rows)
     }
 
     /// Pulls and runs on all nodes in parallel; returns a row per node, and one for the total registry egress.

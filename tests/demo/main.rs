@@ -164,8 +164,15 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
 
     drop((runner, other, second, first));
     step(interrupted, "three new nodes in one swarm start the image at the same time")?;
-    let swarm = Swarm::start(&scratch, &setup, interrupted).await?;
+    let mut swarm = Swarm::start(&scratch, &setup, interrupted).await?;
     for row in swarm.run(&long, &throttle, &target)? {
+        table.push(row);
+    }
+
+    let manifest: serde_json::Value = serde_json::from_slice(&client.manifest("python", "oci").await?.bytes)?;
+    let layers = manifest["layers"].as_array().map_or(&[][..], Vec::as_slice);
+    step(interrupted, "the unconverted image: one of them unpacks and indexes it, and another starts it lazily")?;
+    for row in swarm.run_plain(&long, &source, layers).await? {
         table.push(row);
     }
 

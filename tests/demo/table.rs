@@ -28,6 +28,16 @@ pub(crate) struct Row {
     lazy: Option<Lazy>,
 }
 
+impl Lazy {
+    fn since(&self, before: &Self) -> Self {
+        Self {
+            demand: self.demand - before.demand,
+            prefetch: self.prefetch - before.prefetch,
+            from_mirrors: self.from_mirrors - before.from_mirrors,
+        }
+    }
+}
+
 impl Row {
     /// Optionally pulls, then runs, and records the change of all counters.
     pub(crate) async fn measure(
@@ -52,11 +62,7 @@ impl Row {
         let answer = begin.elapsed();
         let traffic = throttle.traffic() - before;
         println!("    {name}: {:.2} s: {}", answer.as_secs_f64(), output.trim());
-        let lazy = node.map(lazy).transpose()?.map(|now| Lazy {
-            demand: now.demand - lazy_before.demand,
-            prefetch: now.prefetch - lazy_before.prefetch,
-            from_mirrors: now.from_mirrors - lazy_before.from_mirrors,
-        });
+        let lazy = node.map(lazy).transpose()?.map(|now| now.since(&lazy_before));
         Ok(Self {
             name,
             pull: pulled,
@@ -78,10 +84,12 @@ impl Row {
         node: &Node,
         image: &str,
     ) -> Result<Self> {
-        let begin = Instant::now();
+        let bytes = || node.mirror_metric("nydus_p2p_source_bytes_total", "registry");
+        let requests = || node.mirror_metric("nydus_p2p_upstream_requests_total", "registry");
+        let (before, begin) = ((bytes()?, requests()?, lazy(node)?), Instant::now());
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
-        let pull_bytes = node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?;
+        let pull_bytes = bytes()? - before.0;
         runner.run(image, command).await.with_context(|| format!("running {command:?} in {image}"))?;
         let answer = begin.elapsed();
         println!("    {name}: {:.2} s", answer.as_secs_f64());
@@ -90,9 +98,9 @@ impl Row {
             pull: Some(pull),
             pull_bytes,
             answer,
-            bytes: node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?,
-            requests: node.mirror_metric("nydus_p2p_upstream_requests_total", "registry")?,
-            lazy: Some(lazy(node)?),
+            bytes: bytes()? - before.0,
+            requests: requests()? - before.1,
+            lazy: Some(lazy(node)?.since(&before.2)),
         })
     }
 

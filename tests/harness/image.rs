@@ -3,6 +3,7 @@
 pub mod converted;
 pub mod debian;
 pub mod estargz;
+pub mod indexed;
 pub mod oracle;
 pub mod rawtar;
 pub mod smoke;

@@ -57,6 +57,10 @@ pub struct Setup {
     pub environment: Vec<(String, String)>,
     /// Whether nydusd bypasses the node's mirror.
     pub direct: bool,
+    /// Whether the snapshotter knows the mirror's `data_dir`.
+    pub shares_content: bool,
+    /// The snapshotter's keys in `[experimental]` that are true.
+    pub experimental: Vec<&'static str>,
     /// Log level of the snapshotter and nydusd.
     pub log_level: &'static str,
     /// Binaries that replace those of this workspace.
@@ -93,6 +97,8 @@ impl Setup {
             cache_quota: None,
             environment: Vec::new(),
             direct: false,
+            shares_content: false,
+            experimental: Vec::new(),
             log_level: "debug",
             alternative: None,
         }
@@ -119,6 +125,8 @@ pub struct SwarmSettings {
     pub seeds: Vec<String>,
     /// Bytes per second to peers; 0 is unlimited.
     pub upload_rate: u64,
+    /// The same from peers.
+    pub download_rate: u64,
 }
 
 impl SwarmSettings {
@@ -132,13 +140,14 @@ impl SwarmSettings {
                 .context("writing the cluster's key")?;
         }
         let (listen, gossip) = (format!("127.0.0.1:{}", free_port()?), format!("127.0.0.1:{}", free_port()?));
-        Ok(Self { key, listen, gossip, seeds: seeds.to_vec(), upload_rate: 0 })
+        Ok(Self { key, listen, gossip, seeds: seeds.to_vec(), upload_rate: 0, download_rate: 0 })
     }
 
     /// Returns the section of the mirror's configuration.
     pub fn section(&self) -> String {
-        let Self { key, listen, gossip, seeds, upload_rate } = self;
-        let rate = if *upload_rate > 0 { format!("upload_rate = \"{upload_rate}\"\n") } else { String::new() };
+        let Self { key, listen, gossip, seeds, upload_rate, download_rate } = self;
+        let rates = [("upload", upload_rate), ("download", download_rate)].into_iter().filter(|(_, rate)| **rate > 0);
+        let rate = rates.map(|(way, rate)| format!("{way}_rate = \"{rate}\"\n")).collect::<Vec<_>>().concat();
         format!(
             "[swarm]\ncluster_key_file = {key:?}\nlisten = {listen:?}\ngossip_listen = {gossip:?}\nseeds = {seeds:?}\n{rate}"
         )
@@ -217,6 +226,10 @@ impl Node {
         let image_service = setup
             .image_service
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
+        let mut sections = image_service.unwrap_or_default();
+        sections.extend(setup.shares_content.then(|| format!("[mirror]\ndata_dir = {:?}\n", dir.join("p2p"))));
+        sections.extend(setup.experimental.first().map(|_| "[experimental]\n"));
+        sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
         std::fs::write(
             &snapshotter_config,
             format!(
@@ -224,7 +237,7 @@ impl Node {
                  nydusd_config = \"{0}/nydusd-config.json\"\nnydusd_path = \"{1}\"\n\n[log]\nlevel = \"{4}\"\nlog_to_stdout = true\n{2}",
                 dir.display(),
                 nydusd.display(),
-                image_service.unwrap_or_default(),
+                sections,
                 if setup.dedicated { "dedicated" } else { "shared" },
                 setup.log_level
             ),
@@ -331,6 +344,17 @@ impl Node {
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
+    }
+
+    /// Waits until the snapshotter has indexed the layers of a manifest, or has found that they get no index.
+    pub fn wait_for_indexes(&mut self, layers: &[Value]) -> Result<()> {
+        let (path, digests) = (self.dir.join("snapshotter.log"), layers.iter().filter_map(|it| it["digest"].as_str()));
+        let digests: Vec<&str> = digests.map(|digest| digest.trim_start_matches("sha256:")).collect();
+        self.snapshotter.wait_until(READY_TIMEOUT, || {
+            let log = std::fs::read_to_string(&path).unwrap_or_default();
+            let ended = log.lines().filter(|line| line.contains("layer indexed") || line.contains("gets no index"));
+            digests.iter().all(|digest| ended.clone().any(|line| line.contains(digest)))
+        })
     }
 
     /// Waits until the mirror knows this many members, itself included.

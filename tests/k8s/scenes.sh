@@ -386,6 +386,23 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
   chart
 }
 
+# An unchanged Deployment of an unconverted image.
+scene_plain() {
+  local name=plain$RANDOM pod
+  chart --set lazyPlainImages=true
+  app $name:1 64
+  once n1 "$registry/$name:1"
+  await says "^2$" on n1 "journalctl -u nydus-snapshotter | grep -E 'layer indexed' |
+    grep -cE '$(manifest $name 1 | grep -oE '[0-9a-f]{64}' | paste -sd'|')'"
+  deploy plain "$registry/$name:1" "$idle"
+  says "read lazily.*$name" on n2 'journalctl -u nydus-snapshotter'
+  for pod in $(pods_of plain); do intact "$pod"; done
+  echo "the registry sent $(egress $name) bytes of an image of 64 MiB and busybox"
+  [ "$(egress $name)" -le $((68 << 20)) ]
+  kubectl delete deployment plain
+  chart
+}
+
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)

@@ -6,5 +6,6 @@ mod collections;
 mod convert;
 mod faults;
 mod package;
+mod plain;
 mod promises;
 mod runtime;

@@ -77,7 +77,7 @@ impl Converted {
 }
 
 /// Fetches the blob of a descriptor; returns its hex digest and content.
-async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
+pub(super) async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
     let digest = descriptor["digest"].as_str().context("a descriptor has a digest")?;
     let size = descriptor["size"].as_u64().context("a descriptor has a size")?;
     let bytes = client.blob(repo, digest, &BlobRequest::default()).await?.read(size).await?;

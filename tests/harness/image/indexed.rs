@@ -11,6 +11,13 @@ use serde_json::Value;
 use super::converted::{Converted, fetch};
 use crate::process::{bin, run};
 
+/// Writes the index of a layer, and returns what the builder has printed.
+pub fn build(layer: &Path, index: &Path) -> Result<Value> {
+    let mut build = Command::new(bin("nydus-image")?);
+    let output = build.args(["index", "build", "--output"]).arg(index).stdin(File::open(layer)?).output()?;
+    serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
 /// Downloads `repo:tag` into `dir`, and indexes and merges its layers. The inner error says why a layer has no index.
 pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<Result<Converted, String>> {
     let (blobs, image) = (dir.join("blobs"), dir.join("image"));
@@ -22,9 +29,7 @@ pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<
         let (digest, bytes) = fetch(client, repo, layer).await?;
         let (layer, index) = (blobs.join(&digest), dir.join(&digest));
         fs::write(&layer, bytes)?;
-        let mut build = Command::new(bin("nydus-image")?);
-        let built = run(build.args(["index", "build", "--output"]).arg(&index).stdin(File::open(layer)?))?;
-        let built: Value = serde_json::from_str(&built)?;
+        let built = build(&layer, &index)?;
         let Some(diff_id) = built["diff_id"].as_str() else { return Ok(Err(built["refusal"].to_string())) };
         merge.arg(format!("{digest}:{diff_id}:{}", index.display()));
     }

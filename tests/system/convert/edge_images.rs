@@ -158,7 +158,10 @@ impl Fixture {
         let converted = tokio::task::block_in_place(|| self.convert(case, &source, &repo, &dir));
         let tagged = self.client.manifest(&repo, "nydus").await.is_ok();
         match (case.verdict, oracle, converted) {
-            (Verdict::Same, Ok(want), Ok(())) => self.compare(&repo, &dir, &want).await,
+            (Verdict::Same, Ok(want), Ok(())) => {
+                self.compare(&Converted::pull(&self.client, &repo, "nydus", &dir).await?, &dir, &want)?;
+                self.compare_indexed(case, &repo, &dir.join("indexed"), &want).await.context("by the cluster's index")
+            }
             (Verdict::Refused(why), Err(_), Err(error)) => {
                 let message = format!("{error:#}");
                 ensure!(message.contains(why), "expected `{why}` in nydusify's error: {message}");
@@ -201,8 +204,19 @@ impl Fixture {
         run(convert.arg("--work-dir").arg(dir.join("work")).args(case.arguments)).map(drop)
     }
 
-    async fn compare(&self, repo: &str, dir: &Path, want: &Table) -> Result<()> {
-        let image = Converted::pull(&self.client, repo, "nydus", dir).await?;
+    async fn compare_indexed(&self, case: &Case, repo: &str, dir: &Path, want: &Table) -> Result<()> {
+        if !matches!(&case.source, Source::Pushed(image) if image.len() > 0) {
+            return Ok(());
+        }
+        match image::indexed::pull(&self.client, repo, "oci", dir).await? {
+            Ok(image) => self.compare(&image, dir, want),
+            // Such layers are unpacked.
+            Err(why) if ["sparse file", "zstd", "not compressed with gzip"].iter().any(|it| why.contains(it)) => Ok(()),
+            Err(why) => bail!("no index: {why}"),
+        }
+    }
+
+    fn compare(&self, image: &Converted, dir: &Path, want: &Table) -> Result<()> {
         let (fuse, erofs) = tokio::task::block_in_place(|| {
             let fuse = Mounted::whole(&image.bootstrap, &image.blobs, dir)?;
             let erofs = match fuse.erofs()? {

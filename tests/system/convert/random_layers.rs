@@ -253,14 +253,23 @@ fn random_layers_match_containerd() -> Result<()> {
             let mut convert = nydusify("convert", &source, &format!("{source}-nydus"), &dir.join("work"))?;
             run(convert.args(["--fs-version", version, "--fs-chunk-size", "0x1000"]))?;
             let image = runtime.block_on(Converted::pull(&client, "apply", &format!("{tag}-nydus"), &dir))?;
-            let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
-            let lines = tree::differences(&tree::read(&mounted.path)?, &want?, |_, got, want| {
-                // containerd gives implied directories the time of unpacking.
-                if want.kind == 'd' && want.mtime.0 > 1_700_000_000 {
-                    got.mtime = want.mtime;
-                }
-            });
-            ensure!(lines.is_empty(), "version {version} of {layers:?} differs from containerd:\n{}", lines.join("\n"));
+            let (want, beside) = (want?, dir.join("indexed"));
+            let indexed = runtime.block_on(image::indexed::pull(&client, "apply", &tag, &beside))?;
+            for (name, image, dir) in [(version, image, dir), ("indexed", indexed.map_err(anyhow::Error::msg)?, beside)]
+            {
+                let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
+                let lines = tree::differences(&tree::read(&mounted.path)?, &want, |_, got, want| {
+                    // containerd gives implied directories the time of unpacking.
+                    if want.kind == 'd' && want.mtime.0 > 1_700_000_000 {
+                        got.mtime = want.mtime;
+                    }
+                });
+                ensure!(
+                    lines.is_empty(),
+                    "version {name} of {layers:?} differs from containerd:\n{}",
+                    lines.join("\n")
+                );
+            }
             Ok(())
         };
         check().map_err(|error| TestCaseError::fail(format!("{error:#}")))
