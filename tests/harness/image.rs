@@ -41,6 +41,11 @@ impl Layer {
         Self::new(&rawtar::tar(entries))
     }
 
+    /// Compresses a tar in short blocks, as image builders do. [`Layer::new`] writes one, in which no reader can seek.
+    pub fn seekable(tar: &[u8]) -> Result<Self> {
+        Self::compressed(tar, Compression::new(3))
+    }
+
     /// Wraps a tar in gzip without compressing it, for incompressible content.
     pub fn stored(tar: &[u8]) -> Result<Self> {
         Self::compressed(tar, Compression::none())

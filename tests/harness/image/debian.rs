@@ -43,7 +43,11 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
         let target = if owned.contains(&clean) { &mut python } else { &mut base };
         append(target, &mut entry, &clean)?;
     }
-    Ok(vec![Layer::new(&base.into_inner()?)?, Layer::new(&python.into_inner()?)?, Layer::new(&application()?)?])
+    Ok(vec![
+        Layer::seekable(&base.into_inner()?)?,
+        Layer::seekable(&python.into_inner()?)?,
+        Layer::seekable(&application()?)?,
+    ])
 }
 
 /// Copies an entry under a new path.

@@ -211,7 +211,13 @@ impl Fixture {
         match image::indexed::pull(&self.client, repo, "oci", dir).await? {
             Ok(image) => self.compare(&image, dir, want),
             // Such layers are unpacked.
-            Err(why) if ["sparse file", "zstd", "not compressed with gzip"].iter().any(|it| why.contains(it)) => Ok(()),
+            Err(why)
+                if ["sparse file", "zstd", "not compressed with gzip", "too long"]
+                    .iter()
+                    .any(|it| why.contains(it)) =>
+            {
+                Ok(())
+            }
             Err(why) => bail!("no index: {why}"),
         }
     }

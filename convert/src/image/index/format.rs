@@ -20,6 +20,8 @@ use crate::layer::{BodyId, Layer, LayerBuilder, Rules};
 
 const MAGIC: &[u8; 8] = b"shoalix1";
 const CHUNK_SIZE: u32 = 1 << 20;
+/// Stored and plain bytes between two seek points, all of which a read may have to fetch and inflate.
+const MAX_SPAN: (u32, u32) = (8 << 20, 64 << 20);
 /// Uncompressed bytes of an index.
 const MAX_SIZE: u64 = 1 << 30;
 
@@ -92,6 +94,10 @@ impl Index {
             let Container::Point(point) = Arc::unwrap_or_clone(point) else { bail!("a chunk has no seek point") };
             let Point { stored, plain_at, plain_size, dictionary: window, byte, bits } = point;
             let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
+            ensure!(
+                stored_size <= MAX_SPAN.0 && plain_size <= MAX_SPAN.1,
+                "its gzip blocks are too long to seek in, as those of zlib-ng at level 1; compress it at a higher level"
+            );
             points.push(SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window });
         }
         let (layer, size) = (reference.id.as_str().parse::<Digest>()?.0, reference.stored_size);

@@ -78,3 +78,12 @@ fn unusual_layers_are_refused_with_their_digest() {
         assert_eq!(built.layer, Algorithm::Sha256.digest(&layer).to_string());
     }
 }
+
+#[test]
+fn one_long_block_is_refused() {
+    let words = (0..3_000_000_u64).flat_map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).to_le_bytes());
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(&TarBuilder::of([item("file", b'0').body(Vec::from_iter(words))])).unwrap();
+    let error = Index::of_layer(&encoder.finish().unwrap()[..]).unwrap_err();
+    assert!(error.to_string().contains("too long to seek in"), "{error}");
+}
