@@ -139,7 +139,7 @@ containerd:
 taint: {{ .Values.startupTaint | default nil | toJson }}
 mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- $pulls := dict }}
-{{- if and .Values.containerd.configure (or .Values.mirror.plainImages (not .Values.snapshotter.enabled)) }}
+{{- if and .Values.containerd.configure (or .Values.mirror.plainImages .Values.lazyPlainImages (not .Values.snapshotter.enabled)) }}
   {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name $registry.url }}{{ end }}
 {{- end }}
 mirroredPulls: {{ toJson $pulls }}
