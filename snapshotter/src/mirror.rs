@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::http::Method;
 use nydus_rafs::{Algorithm, Sha256};
@@ -44,8 +44,11 @@ impl Mirror {
 
     /// Returns what the cluster knows of each layer.
     pub(crate) async fn find(&self, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
-        let mirror = Self(self.0.clone().with_timeout(if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT }));
-        mirror.post("/indexes/find", &Layers { layers, is_urgent }).await
+        let (asked, limit) = (Layers { layers, is_urgent }, if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT });
+        match tokio::time::timeout(limit, self.post("/indexes/find", &asked)).await {
+            Ok(found) => found.context("asking the mirror for indexes (see mirror.data_dir)"),
+            Err(_) => bail!("the lookup of indexes has timed out after {limit:?}; the node is busy"),
+        }
     }
 
     /// Writes an index to a new file.
@@ -69,6 +72,11 @@ impl Mirror {
 
     pub(crate) async fn refute(&self, claim: &Claim) -> Result<()> {
         Ok(self.0.call(Method::POST, "/indexes/refute", json(claim)?).await.map(drop)?)
+    }
+
+    /// Returns a number that changes when the mirror may have lost what it was handed.
+    pub(crate) async fn epoch(&self) -> Result<u64> {
+        self.post("/store/epoch", &()).await
     }
 
     /// Returns whether the mirror needs the blob's sums.

@@ -26,8 +26,9 @@ use crate::snapshots::plain::PlainImages;
 
 /// After a change of containerd's images, so that the container starts first.
 const DELAY: Duration = Duration::from_secs(5);
-/// Everything is handed over again after this time: the mirror may have lost it.
+/// Everything is handed over again after this time: the mirror may have evicted it.
 const REPEAT: Duration = Duration::from_secs(3600);
+/// How often the mirror is asked whether it has lost something, and a failure is retried.
 const RETRY: Duration = Duration::from_secs(30);
 /// Indexes, manifests and blobs of one image.
 const MAX_PARTS: usize = 4096;
@@ -44,7 +45,15 @@ pub(crate) struct Sharing {
 /// What was handed over since a time.
 struct Done {
     since: Instant,
+    /// The mirror's, at that time.
+    epoch: u64,
     images: HashSet<(String, crate::containerd::Target)>,
+}
+
+impl Done {
+    fn since(epoch: u64) -> Self {
+        Self { since: Instant::now(), epoch, images: HashSet::new() }
+    }
 }
 
 impl Sharing {
@@ -54,25 +63,35 @@ impl Sharing {
             let meta = self.meta.clone();
             tokio::spawn(name.serve(move |request| respond(&meta, request)));
         }
-        let (mut done, mut pause) = (Done { since: Instant::now(), images: HashSet::new() }, REPEAT);
-        while !matches!(tokio::time::timeout(pause, changes.changed()).await, Ok(Err(_))) {
+        let (mut done, mut is_complete) = (Done::since(0), true);
+        loop {
+            match tokio::time::timeout(RETRY, changes.changed()).await {
+                Ok(Ok(())) => is_complete = false,
+                Ok(Err(_)) => return,
+                Err(_) => {}
+            }
             tokio::time::sleep(DELAY).await;
+            is_complete &= !changes.has_changed().unwrap_or(false);
             let Some(containerd) = changes.borrow_and_update().clone() else { continue };
-            if done.since.elapsed() >= REPEAT {
-                done = Done { since: Instant::now(), images: HashSet::new() };
-            }
-            let outcome = self.share_all(&containerd, &mut done).await;
-            if let Err(error) = &outcome {
-                tracing::debug!(error = text::report(&**error), "cannot share containerd's images yet");
-            }
-            pause = if outcome.unwrap_or(false) { REPEAT.saturating_sub(done.since.elapsed()) } else { RETRY };
+            let round = async {
+                // Nothing is read on a node without a mirror.
+                let epoch = self.mirror.epoch().await?;
+                if done.epoch != epoch || done.since.elapsed() >= REPEAT {
+                    done = Done::since(epoch);
+                } else if is_complete {
+                    return Ok(true);
+                }
+                self.share_all(&containerd, &mut done).await
+            };
+            is_complete = round.await.unwrap_or_else(|error: anyhow::Error| {
+                tracing::debug!(error = text::report(&*error), "cannot share containerd's images yet");
+                false
+            });
         }
     }
 
     /// Returns whether nothing is left to do.
     async fn share_all(&self, containerd: &Containerd, done: &mut Done) -> Result<bool> {
-        // Nothing is read on a node without a mirror.
-        self.mirror.find(Vec::new(), false).await?;
         let Some(store) = containerd.blob_directory().await? else { return Ok(true) };
         let (mut is_complete, mut silent) = (true, HashSet::new());
         for Image { name, target } in containerd.images().await? {

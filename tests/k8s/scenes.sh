@@ -390,7 +390,9 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
 scene_plain() {
   local name=plain$RANDOM pod
   chart --set lazyPlainImages=true
-  app $name:1 64
+  # A base of its own: the nodes may have discarded that of other scenes.
+  app $name:0 64; rm -rf base; cp -a "$K8S_STATE/images/busybox" base; echo $name >base/name
+  lab push $name:1 base layer
   once n1 "$registry/$name:1"
   await says "^2$" on n1 "journalctl -u nydus-snapshotter | grep -E 'layer indexed' |
     grep -cE '$(manifest $name 1 | grep -oE '[0-9a-f]{64}' | paste -sd'|')'"

@@ -103,7 +103,7 @@ impl Documents {
         let small = |(key, entry): (&Digest, &Entry)| (entry.allocated <= LARGE).then_some(*key);
         let keys: Vec<Digest> = lock(&self.index).entries.iter().filter_map(small).collect();
         let documents = keys.into_iter().filter_map(|key| Document::decode(&self.peek(&key)?));
-        documents.filter(|document| document.head.object.is_some())
+        documents.filter(|document| document.head.object.is_some() && !document.head.source.is_empty())
     }
 
     /// Reads a document, which counts as a use. Blocks.

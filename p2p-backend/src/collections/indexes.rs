@@ -76,9 +76,17 @@ impl Collections {
             }
             return Some(claim);
         }
-        let theirs = self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await?;
+        // With many layers, and on a busy node, the home nodes would not answer in time.
+        if is_urgent && let Some(claim) = self.trusted_claim(&layer, self.driver.held_copy(key).await) {
+            return Some(claim);
+        }
+        self.trusted_claim(&layer, self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await)
+    }
+
+    fn trusted_claim(&self, layer: &Digest, theirs: Option<Document>) -> Option<Claim> {
+        let (key, theirs) = (key_of(layer), theirs?);
         let signer = self.driver.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
-        let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(&layer, &theirs.body)? };
+        let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(layer, &theirs.body)? };
         (!self.driver.documents.has(&key_of_liar(&signer))).then_some(claim)
     }
 

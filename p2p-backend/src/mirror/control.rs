@@ -14,6 +14,7 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Path as Part, State};
@@ -69,9 +70,17 @@ impl Control {
     /// Serves until dropped, and makes the socket again if it is deleted.
     pub(crate) async fn run(mut self, driver: Arc<Driver>, collections: Arc<Collections>) {
         let listed = collections.clone();
+        let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
+        let (asked, raised) = (epoch.clone(), epoch);
+        let prune = async move |driver, body| {
+            let pruned = prune(driver, body).await;
+            raised.fetch_add(1, Ordering::Relaxed);
+            pruned
+        };
         let mut router = Router::new()
             .route("/cache", get(move |driver| list(driver, listed)))
             .route("/cache/prune", post(prune))
+            .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/cache/verify", post(verify));
         if self.in_cluster {
             router = router.route("/swarm/forget/{digest}", post(forget));

@@ -24,6 +24,8 @@ use nydus_registry::registry::head::{is_page, length};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
+/// For a newer record of a tag than this node's own answer.
+const RECORD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A caller's request for a tag.
 struct TagRequest<'r> {
@@ -112,6 +114,11 @@ impl Proxy {
                 self.probe_tag(&request);
             }
         } else if let Some((digest, answer)) = self.last_answer(&request).or_else(|| self.last_answer(&anonymous)) {
+            // The caller then gets the record.
+            let recorded = tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed)).await;
+            if recorded.ok().flatten().is_some_and(|(newer, _)| newer.digest != digest) {
+                return Err(error.into());
+            }
             tracing::warn!(%error, path, %digest, "could not resolve the tag at the registry; serving its cached digest");
             return Ok(answer);
         }
@@ -221,10 +228,14 @@ impl Proxy {
         Some(manifest_response(&manifest, parsed.head, &stale))
     }
 
-    /// Whether this node has seen a tag name something else, or nothing.
-    pub(super) fn knows_other_digest(&self, registry: &str, repo: &str, tag: &str, digest: &Digest) -> bool {
+    /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.
+    pub(super) fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
         let key = hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()]);
-        lock(&self.tags).get(&key).is_some_and(|known| known.descriptor.as_ref().map(|it| &it.digest) != Some(digest))
+        lock(&self.tags).get(&key).is_some_and(|known| {
+            // A record's time has whole seconds.
+            known.descriptor.as_ref().map(|it| &it.digest) != Some(digest)
+                && known.asked.elapsed() <= age + Duration::from_secs(1)
+        })
     }
 
     fn is_granted(&self, access: &Access) -> bool {

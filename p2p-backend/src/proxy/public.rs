@@ -150,7 +150,7 @@ impl Proxy {
         let digest = Algorithm::Sha256.digest(&record.body);
         let is_current = match &parsed.target {
             Target::Manifest { digest: wanted, .. } => *wanted == digest,
-            _ => !self.knows_other_digest(registry, repo, &reference, &digest),
+            _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
         };
         let (media_type, age) = (record.header_value(MEDIA_TYPE)?, record.age()?);
         is_current.then_some((Manifest { digest, media_type, body: record.body }, age))

@@ -94,8 +94,13 @@ impl Driver {
         self.spawn(async move { drop(sender.send(own.document_of_peers(key).await)) });
         match tokio::time::timeout(limit, found).await {
             Ok(found) => found.ok()?,
-            Err(_) => self.document(copy_key(&key)).await.filter(|_| !self.wants_proof()),
+            Err(_) => self.held_copy(key).await,
         }
+    }
+
+    /// Returns this node's copy of a peer's document.
+    pub(crate) async fn held_copy(self: &Arc<Self>, key: Digest) -> Option<Document> {
+        self.document(copy_key(&key)).await.filter(|_| !self.wants_proof())
     }
 
     /// The same for a document that the caller checks, or that can do no harm.

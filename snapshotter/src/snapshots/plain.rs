@@ -42,7 +42,7 @@ pub(super) use stack::Staged;
 const MIN_REMAINING: u64 = 8 << 20;
 /// For each request to the registry while a pull waits.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the images of a registry that nydusd cannot reach are unpacked without another try.
+/// How long the images of a registry that nydusd has twice failed to reach are unpacked without another try.
 const UNREACHABLE: Duration = Duration::from_secs(300);
 /// A pull without a call for this long has ended.
 const ABANDONED: Duration = Duration::from_secs(600);
@@ -64,7 +64,8 @@ pub(crate) struct PlainImages {
     daemons: Daemons,
     /// By the digest of their manifest, each with the time of its last call.
     pulls: Mutex<HashMap<String, (Instant, SharedPull)>>,
-    unreachable: Mutex<HashMap<String, Instant>>,
+    /// When a read of each registry has last timed out, and how many have.
+    unreachable: Mutex<HashMap<String, (Instant, u32)>>,
     merges: stack::Merges,
     queue: indexing::Queue,
     unproved: proof::Unproved,
@@ -151,7 +152,7 @@ impl PlainImages {
     async fn stage_image(&self, pulled: &Pulled, labels: &Labels, parent: Option<&Record>) -> Option<Staged> {
         let (reference, began) = (labels::reference(labels)?, Instant::now());
         let image = reference.to_string();
-        if lock(&self.unreachable).contains_key(reference.registry()) {
+        if lock(&self.unreachable).get(reference.registry()).is_some_and(|(_, times)| *times > 1) {
             tracing::info!(image, "the image is unpacked: nydusd has just failed to reach its registry");
             return None;
         }
@@ -162,7 +163,9 @@ impl PlainImages {
             }),
             Err(error) => {
                 if let Some(SourceError::Deadline { .. }) = error.downcast_ref() {
-                    lock(&self.unreachable).insert(reference.registry().to_owned(), Instant::now());
+                    let mut unreachable = lock(&self.unreachable);
+                    let times = unreachable.get(reference.registry()).map_or(0, |(_, times)| *times);
+                    unreachable.insert(reference.registry().to_owned(), (Instant::now(), times + 1));
                 }
                 tracing::warn!(image, source, error = text::report(&*error), "a plain image is not read lazily");
                 None
@@ -177,7 +180,7 @@ impl PlainImages {
     fn forget_old(&self) {
         let ended: Vec<_> = lock(&self.pulls).extract_if(|_, (called, _)| called.elapsed() >= ABANDONED).collect();
         drop(ended);
-        lock(&self.unreachable).retain(|_, since| since.elapsed() < UNREACHABLE);
+        lock(&self.unreachable).retain(|_, (since, _)| since.elapsed() < UNREACHABLE);
     }
 
     /// Opens the route that nydusd has for an image with these labels. `mounted` is its snapshot, whose credential is kept.
@@ -199,7 +202,10 @@ impl PlainImages {
 /// Fails unless nydusd will be able to read all `blobs`, and in ranges: containerd's credentials and CAs do not reach it.
 async fn check_readable(route: &Route, blobs: Vec<String>) -> Result<()> {
     let blobs: Vec<BlobId> = blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()?;
-    let sizes = try_join_all(Vec::from_iter(blobs.iter().map(|blob| route.size(blob)))).await?;
+    let Some(first) = blobs.first() else { return Ok(()) };
+    // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in the container.
+    let sizes = try_join_all(Vec::from_iter(blobs.iter().map(|blob| route.size(blob))));
+    let (sizes, ()) = tokio::try_join!(sizes, route.confirm(first))?;
     // Only a read follows the redirect to the registry's storage.
     let Some((_, smallest)) = sizes.into_iter().zip(&blobs).filter(|(size, _)| *size > 2).min() else { return Ok(()) };
     let served = route.read_from(smallest, 1..2, nydus_registry::Urgency::Demand, Default::default()).await?;

@@ -31,7 +31,7 @@ async fn pull_lazily(node: &Node, image: &str, top: &Layer) -> Result<()> {
     for _ in 0..5 {
         cri.pull_as(image, USER, PASSWORD).await?;
         if !has(node, top)?
-            || !["timed out", "have not arrived"].iter().any(|late| node.snapshotter.log().contains(late))
+            || !["timed out", "have not arrived", "within 3"].iter().any(|late| node.snapshotter.log().contains(late))
         {
             break;
         }

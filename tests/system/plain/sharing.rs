@@ -30,6 +30,12 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
     await_log(&first, SHARED, 2)?;
     ensure!(allocated(&first)? < 2 * MIB, "the mirror has a copy of {} bytes", allocated(&first)?);
 
+    // A prune loses nothing for long.
+    control(&first, "/cache/prune", &["-d", r#"{"to": 0}"#])?;
+    let shared = first.snapshotter.log().matches(SHARED).count();
+    run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "again")]))?;
+    await_log(&first, SHARED, shared + 2)?;
+
     site.link.block();
     first.mirror.crash()?;
     first.restart_mirror()?;
@@ -84,4 +90,29 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
     }
     proxy.unblock();
     second.cri().await?.pull_as(&image, USER, PASSWORD).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
+    let Some(mut site) = Site::new("plain-moved")? else { return Ok(()) };
+    let setup = site.setup(&["enable_cluster_index"]);
+    let [first, second] = site.cluster([&setup, &setup])?;
+    set_hosts(&first.containerd, &site.link.host, Some(&first.mirror_url))?;
+    let image = site.push("app", &[noise("old", 5, 1000)?]).await?;
+    first.cri().await?.pull(&image).await?;
+    await_log(&first, SHARED, 2)?;
+    let new = noise("new", 6, 9 * MIB)?;
+    site.push("app", std::slice::from_ref(&new)).await?;
+    second.cri().await?.pull(&image).await?;
+    await_log(&second, SHARED, 2)?;
+    await_log(&second, "layer indexed for the cluster", 1)?;
+
+    site.link.block();
+    let cri = first.cri().await?;
+    // A busy node may not hear of the record in time.
+    for _ in 0..5 {
+        cri.pull(&image).await.with_context(|| first.mirror.log())?;
+    }
+    ensure!(has(&first, &new)?, "{}\n{}", first.snapshotter.log(), first.mirror.log());
+    Ok(())
 }

@@ -6,6 +6,7 @@
 //! | `GET /indexes/content/START/END` | a [`Claim`] | these bytes of the index; the caller checks its sha256 |
 //! | `PUT /indexes/LAYER/DIFF_ID/SHA256/SIZE` | the index that this node has built | 204 |
 //! | `POST /indexes/refute` | a [`Claim`] | 204 |
+//! | `POST /store/epoch` | | a number that changes with each start of the mirror, and each prune |
 //! | `POST /store/blobs` | [`StoredBlob`] | whether the mirror needs its `sums` |
 //! | `POST /store/images` | [`StoredImage`] | whether the registry has answered |
 

@@ -25,7 +25,7 @@ impl PlainImages {
             return Ok(None);
         }
         let digests = pulled.layers[..pulled.plain].iter().map(|layer| layer.digest.clone()).collect();
-        let claims = self.mirror.find(digests, true).await.context("asking the mirror (see mirror.data_dir)")?;
+        let claims = self.mirror.find(digests, true).await?;
         // The diff IDs give the chain ID that containerd asks for.
         let claimed = |(layer, claim): (&Layer, Option<_>)| {
             let layer = Layer { claim, ..layer.clone() };

@@ -72,11 +72,17 @@ impl PlainImages {
         }
     }
 
-    /// Queues a blob of the content store, unless the cluster has its index.
+    /// Queues a blob of the content store, unless the cluster has its index. An own one that the mirror has lost is built again.
     pub(crate) async fn index_if_unknown(&self, digest: &str, store: &Path) -> Result<()> {
         if self.options.cluster_index
             && let Some(file) = open_gzip(store, digest).await
-            && self.mirror.find(vec![digest.to_owned()], false).await?.iter().all(Option::is_none)
+            && self
+                .mirror
+                .find(vec![digest.to_owned()], false)
+                .await?
+                .iter()
+                .flatten()
+                .all(|claim| claim.signer.is_none() && !claim.is_held)
         {
             self.queue.push(digest.to_owned(), file);
         }
