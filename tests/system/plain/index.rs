@@ -207,3 +207,33 @@ async fn private_image_is_lazy_only_where_nydusd_may_read_it() -> Result<()> {
     ensure!(status == "401", "a caller without rights got {status} for an index");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs SHOAL_RELEASED_MIRROR: make test-all"]
+async fn released_nodes_do_no_harm() -> Result<()> {
+    let released = std::env::var_os("SHOAL_RELEASED_MIRROR").context("SHOAL_RELEASED_MIRROR is not set")?;
+    let Some(mut site) = Site::new("plain-released")? else { return Ok(()) };
+    let layers = [smoke::layers()?, vec![noise("weights", 9, 40 * MIB)?]].concat();
+    let (image, setup) = (site.push("app", &layers).await?, site.setup(&[KEY]));
+    let ([first, second], mut old) = (site.cluster([&setup, &setup])?, Vec::new());
+    for name in ["old1", "old2", "old3"] {
+        let (dir, host) = (site.scratch.dir(name)?, &site.link.host);
+        let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?.section();
+        let listens = ["", "health_", "metrics_"].map(|kind| format!("{kind}listen = \"127.0.0.1:0\"\n")).concat();
+        let text =
+            format!("{listens}data_dir = {dir:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n{swarm}");
+        std::fs::write(dir.join("p2p.toml"), text)?;
+        let mut command = Command::new(&released);
+        command.arg("--config").arg(dir.join("p2p.toml"));
+        old.push(nydus_tests::process::Process::start("nydus-p2p", command, &dir.join("log"))?);
+    }
+    [&first, &second].iter().try_for_each(|node| node.wait_for_members(5))?;
+    first.cri().await?.pull(&image).await?;
+    await_claims(&second, &layers)?;
+    pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
+    ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
+    ensure!(
+        second.mirror_metric("nydus_p2p_swarm_quarantines_total", "")? == 0 && old.iter_mut().all(|it| it.is_running())
+    );
+    Ok(())
+}
