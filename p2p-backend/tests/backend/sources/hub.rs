@@ -150,12 +150,18 @@ fn wrong_bytes_never_complete_a_response() {
         let path = format!("/hf/hub/org/model/resolve/{}/{name}", hub.push("org/model", &[(name, content.clone())]));
         let (bytes, from) = (content.bytes(), |first: usize| format!("Range: bytes={first}-"));
         server.state().fault = Some(Fault::Wrong(20));
-        let answer = get(&node, &path, first.map(from).as_deref().as_slice());
+        let answer = Answer::to("GET", &url(&node, &path), first.map(from).as_deref().as_slice());
         assert_eq!(server.state().fault, None);
-        let rest = &bytes[first.filter(|_| answer.status == 206).unwrap_or(0)..];
-        assert!(answer.status >= 400 || !answer.is_complete || answer.body == rest, "{name}: {answer:?}");
-        if answer.status < 400 && !rest.starts_with(&answer.body) {
-            assert_whole(&get(&node, &path, &[&from(answer.body.len())]), &content);
+        match answer {
+            Ok(answer) => {
+                let rest = &bytes[first.filter(|_| answer.status == 206).unwrap_or(0)..];
+                assert!(answer.status >= 400 || !answer.is_complete || answer.body == rest, "{name}: {answer:?}");
+                if answer.status < 400 && !rest.starts_with(&answer.body) {
+                    assert_whole(&get(&node, &path, &[&from(answer.body.len())]), &content);
+                }
+            }
+            // A short response may break off before its headers have left.
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::UnexpectedEof, "{name}"),
         }
         assert_whole(&until_served(&node, &path), &content);
     }
@@ -226,13 +232,22 @@ fn clients_recover_from_wrong_and_cut_bodies() {
 #[test]
 fn file_that_is_always_wrong_ends_in_an_error() {
     let origins = Origins::start();
-    let (hub, node, path) = (&origins.hub, origins.node(), "/hf/hub/org/model/resolve/main/weights");
-    hub.push("org/model", &[("weights", Content::noise(1, 3 * MIB))]);
-    let wrong = |_| {
-        hub.cdn.state().fault = Some(Fault::Wrong(20));
-        get(&node, path, &[])
-    };
-    let answers: Vec<Answer> = (0..4).map(wrong).collect();
-    assert!(answers[..3].iter().all(|answer| answer.status == 429 || !answer.is_complete), "{answers:?}");
-    assert!(answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"), "{answers:?}");
+    let (hub, node) = (&origins.hub, origins.node());
+    // The mock's fault hits one read. If the mirror reads twice for a request, it has the right bytes, and the test takes a new file.
+    for seed in 1..10 {
+        let content = Content::noise(seed, 3 * MIB);
+        let path =
+            format!("/hf/hub/org/model/resolve/{}/weights", hub.push("org/model", &[("weights", content.clone())]));
+        for failures in 0..8 {
+            hub.cdn.state().fault = Some(Fault::Wrong(20));
+            let answer = get(&node, &path, &[]);
+            if answer.status == 502 {
+                return assert!(failures >= 3 && answer.text().contains("other bytes than the hash"), "{answer:?}");
+            } else if answer.status != 429 && answer.is_complete {
+                assert_whole(&answer, &content);
+                break;
+            }
+        }
+    }
+    panic!("no file was given up");
 }
