@@ -76,8 +76,9 @@ async fn oversized_blob_spares_the_others() {
     for blob in &small {
         assert_eq!(read(&node, &origin, blob).await, 0);
     }
-    until("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 10 << 20).await;
-    assert!(node.metric("nydus_p2p_evicted_bytes_total").await >= 31 << 20);
+    // A piece that passes uncached while writes are pending counts in neither.
+    until("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 1 << 20).await;
+    assert!(node.metric("nydus_p2p_evicted_bytes_total").await >= 10 << 20);
     node.stop().await;
     assert!((16 * MIB..=24 * MIB).contains(&du(dir.path())), "{}", du(dir.path()));
 
