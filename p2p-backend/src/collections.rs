@@ -61,7 +61,7 @@ pub(crate) struct Collections {
     replicas: replicas::Replicas,
 }
 
-/// Who asks. It stays in memory.
+/// The credential and listener of a request. It stays in memory.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     credential: Credential,

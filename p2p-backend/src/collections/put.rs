@@ -1,7 +1,7 @@
 //! Takes a caller's files into the cache, and names them.
 //!
 //! The files and their *index* are blobs of a kind that no registry has. A name is the hash, size and end of the index, which holds each file's
-//! sums: whoever has the name can verify every chunk, and needs no node's word.
+//! sums: a reader with the name can verify every chunk, and needs no attestation.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
