@@ -30,7 +30,7 @@ fi
 
 packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
   ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
-  procps util-linux-extra xz-utils git rsync sqlite3 jq nodejs containernetworking-plugins)
+  procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins)
 
 missing=()
 for package in "${packages[@]}"; do
