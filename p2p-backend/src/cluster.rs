@@ -247,6 +247,11 @@ impl Node {
         self.members.table()
     }
 
+    /// Returns the members that went down in the last hour without leaving.
+    pub async fn lost(&self) -> Vec<Member> {
+        self.members.lost().await.unwrap_or_default()
+    }
+
     /// Subscribes to changes of the member list.
     pub fn watch(&self) -> watch::Receiver<Table> {
         self.members.watch()

@@ -1,7 +1,7 @@
 //! Collections: the files at a URL, such as a model, an OCI artifact, a folder of a bucket, or what a caller has put.
 //!
 //! A [`Listing`] names each file's object and origin, so the ordinary download path reads it. On that rest images (`image`, `sums`,
-//! `registry`), uploads (`put`, `replicas`) and the life cycle (`ledger`, `upkeep`). A listing grants nothing: each file is admitted.
+//! `registry`), uploads (`put`, `replicas`), `preheat` and the life cycle (`ledger`, `upkeep`). A listing grants nothing: each file is admitted.
 
 mod address;
 mod artifact;
@@ -10,6 +10,7 @@ mod image;
 mod indexes;
 mod ledger;
 mod listing;
+pub(crate) mod preheat;
 mod put;
 mod reading;
 mod registry;
@@ -67,6 +68,8 @@ pub(crate) struct Caller {
     credential: Credential,
     /// Decides which accounts are lent.
     listener: Listener,
+    /// Of the images that it wants; none: this machine's.
+    platform: Option<artifact::Platform>,
 }
 
 impl Caller {
@@ -74,12 +77,12 @@ impl Caller {
     pub(crate) fn new(headers: &http::HeaderMap, listener: Listener) -> Self {
         let mut authorization = headers.get(http::header::AUTHORIZATION).cloned();
         authorization.iter_mut().for_each(|value| value.set_sensitive(true));
-        Self { credential: Credential { authorization, ..Credential::default() }, listener }
+        Self { credential: Credential { authorization, ..Credential::default() }, listener, platform: None }
     }
 
     /// The mirror itself.
     fn node() -> Self {
-        Self { credential: Credential::default(), listener: Listener::Node }
+        Self { credential: Credential::default(), listener: Listener::Node, platform: None }
     }
 }
 

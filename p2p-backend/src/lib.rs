@@ -2,7 +2,7 @@
 //!
 //! `mirror` starts and stops the components. The front ends turn a request into an object and its `origin`: `proxy` for registries, and
 //! `sources` for hubs, indexes and file servers; `serve` is what they share, and `collections` makes directories and images of their files. Below them `cache` holds the pieces, `transfer` fetches
-//! them as the scheduler decides, and `cluster` connects the nodes.
+//! them as the scheduler decides, and `cluster` connects the nodes. `status` shows all of that to the operator.
 #![deny(unsafe_code)]
 
 #[cfg(feature = "mirror")]
@@ -25,6 +25,8 @@ mod quantity;
 mod serve;
 #[cfg(feature = "mirror")]
 mod sources;
+#[cfg(feature = "mirror")]
+mod status;
 #[cfg(feature = "mirror")]
 mod transfer;
 

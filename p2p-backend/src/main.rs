@@ -43,6 +43,9 @@ struct Flags {
     /// Check the configuration, and the keys and certificates that it names, and exit
     #[arg(long)]
     check_config: bool,
+    /// Print the equivalent of Dragonfly's dfdaemon.yaml, with the keys that have none, and exit
+    #[arg(long, value_name = "FILE", exclusive = true)]
+    from_dragonfly: Option<PathBuf>,
 }
 
 fn quota(text: &str) -> Result<u64, String> {
@@ -88,6 +91,10 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<()> {
     let flags = Flags::parse();
+    if let Some(path) = &flags.from_dragonfly {
+        let text = nydus_backend::mirror::from_dragonfly(path).context("translating dfdaemon's configuration")?;
+        return Ok(write!(std::io::stdout(), "{text}")?);
+    }
     let (config, extra) = flags.resolve()?;
     if flags.check_config {
         Mirror::check_with(&config, &extra)

@@ -4,6 +4,8 @@
 
 pub mod config;
 mod control;
+mod dragonfly;
+mod front;
 mod health;
 mod heap;
 mod log_filter;
@@ -14,7 +16,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -31,6 +32,7 @@ use crate::cluster::{Bound, NodeError};
 pub use crate::cache::store::StoreError;
 pub use crate::transfer::upstream::PrepareError;
 pub use config::{Config, ConfigError, ExtraConfig, Further};
+pub use dragonfly::from_dragonfly;
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
@@ -38,15 +40,16 @@ use crate::collections::{self, Collections};
 use crate::origin::Origin;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallListener;
-use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
 use crate::sources::{Account, Listener, Sources};
+use crate::status::{self, Status};
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
 use crate::transfer::rate_limit::Limits;
 use crate::transfer::upstream::Upstreams;
 use control::Control;
+use front::{Front, IsLocal, Password};
 use health::Health;
 use metrics::Metrics;
 
@@ -88,9 +91,10 @@ pub enum MirrorError {
 /// A mirror with bound listeners; [`Mirror::run`] serves them.
 #[derive(Debug)]
 pub struct Mirror {
-    server: Arc<Proxy>,
-    sources: Arc<Sources>,
-    collections: Arc<Collections>,
+    front: Arc<Front>,
+    status: Arc<Status>,
+    shows_private_names: bool,
+    warnings: Vec<String>,
     health: Health,
     listeners: [TcpListener; 3],
     pod_listener: Option<TcpListener>,
@@ -113,6 +117,7 @@ impl Mirror {
     pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
         Upstreams::new(config, extra, String::new(), Arc::new(Metrics::new()), None)?;
         extra.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
+        Password::read(&extra.proxy)?;
         if let Some(section) = &config.swarm {
             Bound::check(section, &config.data_dir)?;
         }
@@ -188,10 +193,12 @@ impl Mirror {
             Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
         let collections = Collections::new(&config, &extra, health.listen, keys, &server, &sources).await;
         let config::Timeouts { drain, stall, .. } = config.timeouts;
+        let (rules, password) = (extra.proxy.rules.clone(), Password::read(&extra.proxy)?);
         Ok(Self {
-            server,
-            sources,
-            collections,
+            status: Status::new(&server).await,
+            front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
+            shows_private_names: extra.show_private_names,
+            warnings: config::warnings::warnings(&config, &extra),
             health,
             listeners,
             pod_listener,
@@ -223,30 +230,22 @@ impl Mirror {
     /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
     pub async fn run(self, quit: CancellationToken) {
         let (driver, in_cluster, quit) = (self.driver, self.swarm.is_some(), quit.child_token());
+        self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        nydus_registry::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             bound.start(driver.clone()).map_err(failed).ok()
         });
         driver.start(node).await;
         driver.spawn(heap::trim_periodically());
-        let collections = self.collections;
-        driver.spawn(collections.clone().tend());
-        let control = tokio::spawn(self.control.run(driver.clone(), collections.clone()));
+        let front = self.front;
+        driver.spawn(front.collections.clone().tend());
+        driver.spawn(self.status.clone().tend());
+        let control = tokio::spawn(self.control.run(driver.clone(), front.collections.clone(), self.status.clone()));
         let [mirror, healthy, numbers] = self.listeners;
-        let (server, measured) = (self.server.clone(), driver.clone());
-        let (proxy, sources, for_pods) = (self.server.clone(), self.sources.clone(), self.sources.clone());
-        let answers = Router::new().fallback(move |request: Request| async move {
-            match Sources::serves(request.uri()) {
-                true => sources.answer(request, Listener::Node).await,
-                false if collections.serves(&request) => Box::pin(collections.answer(request)).await,
-                false => match Prefixed::of(&proxy.parser, &request) {
-                    Some(prefixed) => Box::pin(prefixed.answer(request, proxy, &collections)).await,
-                    None => proxy.answer(request).await,
-                },
-            }
-        });
-        let for_pods = Router::new().fallback(move |request: Request| for_pods.answer(request, Listener::Pods));
-        let pods = self.pod_listener.map(|listener| (listener, for_pods));
+        let (server, measured) = (front.proxy.clone(), driver.clone());
+        let (answers, pods) =
+            (front.routes(Listener::Node), self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods))));
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",
@@ -264,11 +263,13 @@ impl Mirror {
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
+        let metrics = metrics.merge(status::page::routes(self.status, self.shows_private_names));
         let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
         let mut serving = JoinSet::new();
         for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods) {
             let quit = quit.clone();
             let listener = StallListener { listener, stall: self.stall };
+            let router = router.into_make_service_with_connect_info::<IsLocal>();
             serving.spawn(async move {
                 if let Err(error) = axum::serve(listener, router).with_graceful_shutdown(quit.cancelled_owned()).await {
                     tracing::error!(%error, "listener failed; restart nydus-p2p");
@@ -300,6 +301,7 @@ impl Mirror {
             tracing::warn!(after = ?self.drain, "drain timeout: aborting the open requests; raise timeouts.drain to let them finish");
             serving.shutdown().await;
         }
+        driver.save_names().await;
         driver.finish(end).await;
         save_grants(&driver, self.keys, self.auth_file.clone()).await;
     }
@@ -348,11 +350,14 @@ pub fn read_head(bytes: &[u8]) {
     }
 }
 
-/// Parses arbitrary bytes as a path, a tree, a page and a document. For fuzzing only.
+/// Parses arbitrary bytes as a path, a tree, a page, a document, a peer's summary or order, and dfdaemon's configuration. For fuzzing only.
 #[doc(hidden)]
 pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
     collections::read_names(bytes);
+    status::read_summary(bytes);
+    drop(crate::transfer::preheat::Order::decode(bytes));
+    drop(dragonfly::translate(&String::from_utf8_lossy(bytes), "dfdaemon.yaml".as_ref()));
 }
 
 /// The cluster status routes.

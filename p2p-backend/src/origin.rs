@@ -64,6 +64,8 @@ pub(crate) struct Credential {
     pub(crate) authorization: Option<HeaderValue>,
     /// The query of a presigned URL.
     pub(crate) query: Option<Arc<str>>,
+    /// The parameters of that query that do not select the content; none: those of signatures.
+    pub(crate) filter: Option<Arc<[String]>>,
     /// The account that a source lends, in place of both.
     pub(crate) is_lent: bool,
 }

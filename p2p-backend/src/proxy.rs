@@ -7,6 +7,7 @@ pub(crate) mod failure;
 pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
+mod naming;
 mod outage;
 pub(crate) mod prefixed;
 mod profile;
@@ -16,7 +17,7 @@ mod tags;
 mod tunnel;
 mod unread;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -40,7 +41,7 @@ use crate::proxy::failure::{Failure, Resource};
 use crate::proxy::manifest_cache::Manifests;
 use crate::proxy::request::{ParsedRequest, RequestParser, Target};
 use crate::serve::conditional::Precondition;
-use crate::serve::range;
+use crate::serve::{prefetch, range};
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
@@ -75,10 +76,7 @@ pub(crate) struct Proxy {
     /// Registries whose last request timed out, and when.
     silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
-    /// Blobs that are being fetched whole in the background.
-    inflight: Mutex<HashSet<Digest>>,
     requests: Arc<Semaphore>,
-    fills: Arc<Semaphore>,
     headers_within: Duration,
     stall: Duration,
     prefetch: bool,
@@ -107,9 +105,7 @@ impl Proxy {
             checks: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
-            inflight: Mutex::default(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            fills: Arc::new(Semaphore::new(2)),
             headers_within: timeouts.headers,
             stall: timeouts.stall,
             prefetch,
@@ -171,6 +167,7 @@ impl Proxy {
                     Err(_) => Err(Failure::Overloaded),
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
+                outcome.iter().for_each(|answer| self.note_names(&parsed, answer.headers()));
                 (kind, outcome)
             }
         }
@@ -233,6 +230,7 @@ impl Proxy {
                 mark,
                 daemon: parsed.daemon,
                 admitted: None,
+                prefetches: prefetch::is_wanted(headers, self.prefetch),
             }
         };
         match &parsed.target {

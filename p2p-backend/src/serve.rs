@@ -2,4 +2,5 @@
 
 pub(crate) mod body;
 pub(crate) mod conditional;
+pub(crate) mod prefetch;
 pub(crate) mod range;

@@ -48,6 +48,17 @@ pub(crate) enum Listener {
     Pods,
 }
 
+/// The file that a client with `http_proxy` asks for.
+#[derive(Debug)]
+pub(crate) struct Proxied {
+    pub(crate) source: String,
+    pub(crate) locator: String,
+    pub(crate) query: Option<String>,
+    pub(crate) filter: Option<Arc<[String]>>,
+    /// Otherwise it is passed through.
+    pub(crate) is_shared: bool,
+}
+
 /// The configured sources.
 #[derive(Debug)]
 pub(crate) struct Sources {
@@ -82,29 +93,48 @@ impl Sources {
         route(uri.path()).is_some()
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, request: axum::extract::Request, listener: Listener) -> Response {
+    /// Without `proxied`, the request's path names the source.
+    pub(crate) async fn answer(
+        &self,
+        request: axum::extract::Request,
+        listener: Listener,
+        proxied: Option<Proxied>,
+    ) -> Response {
         // Without the query, which may be a signature.
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let answer = self.respond(request, listener).await.unwrap_or_else(|failure| {
+        let kind = if proxied.is_some() { "proxy" } else { route(&path).map_or("refused", |((name, _), ..)| name) };
+        let answer = self.respond(request, listener, proxied).await.unwrap_or_else(|failure| {
             tracing::debug!(%method, path, %failure, "refused");
             failure.answer()
         });
-        let kind = route(&path).map_or("refused", |((name, _), ..)| name);
         self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
         answer
     }
 
-    async fn respond(&self, request: axum::extract::Request, listener: Listener) -> Result<Response, Failure> {
+    async fn respond(
+        &self,
+        request: axum::extract::Request,
+        listener: Listener,
+        proxied: Option<Proxied>,
+    ) -> Result<Response, Failure> {
         let (parts, body) = request.into_parts();
-        let ((_, kind), name, rest) = route(parts.uri.path()).ok_or(Failure::Route)?;
+        let (kind, name, rest) = match &proxied {
+            Some(proxied) => (Kind::Files, &*proxied.source, &*proxied.locator),
+            None => route(parts.uri.path()).map(|((_, kind), name, rest)| (kind, name, rest)).ok_or(Failure::Route)?,
+        };
         let source = self.all.iter().find(|source| source.client.name == name && source.kind == kind);
         let source = source.ok_or_else(|| Failure::Source(name.to_owned()))?;
         let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let request = Request::new(&parts, rest, source.client.lends(listener))?;
+        let mut request = Request::new(&parts, rest, source.client.lends(listener))?;
+        let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
+        if let Some(Proxied { query, filter, .. }) = proxied {
+            (request.query, request.credential.filter) = (query, filter);
+        }
         match kind {
             Kind::HuggingFace => Box::pin(hub::answer(source, &request, body, permit)).await,
             _ if !request.is_read() => Err(Failure::Method),
             Kind::PyPi => Box::pin(index::answer(source, &request, permit)).await,
+            Kind::Files if !is_shared => Box::pin(files::relay(source, &request, permit)).await,
             Kind::Files => Box::pin(files::answer(source, &request, permit)).await,
         }
     }

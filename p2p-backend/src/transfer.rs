@@ -9,11 +9,13 @@ pub(crate) mod blob_reader;
 mod content_store;
 pub(crate) mod context;
 mod documents;
+mod filling;
 mod inflight;
 pub(crate) mod local;
 mod overview;
 mod peer_requests;
 mod piece_budget;
+pub(crate) mod preheat;
 pub(crate) mod rate_limit;
 mod read_ahead;
 pub(crate) mod readers;
@@ -48,6 +50,7 @@ use crate::cache::store::Store;
 use crate::cluster::Node;
 use crate::cluster::identity::Identity;
 use crate::mirror::metrics::Metrics;
+use crate::status::names::Names;
 use inflight::{InflightPieces, Owner};
 use peer_requests::Arrived;
 use rate_limit::Limits;
@@ -89,7 +92,11 @@ pub(crate) struct Driver {
     drained: Notify,
     /// Notified while the data directory is gone and cannot be made again.
     pub(crate) lost_data_dir: Notify,
-    pub(crate) keeper: OnceLock<Weak<dyn local::Keeper>>,
+    /// These answer peers about puts, and about this node.
+    pub(crate) keeper: OnceLock<Weak<dyn local::Responder>>,
+    pub(crate) reporter: OnceLock<Weak<dyn local::Responder>>,
+    pub(crate) names: Names,
+    fills: filling::Fills,
 }
 
 #[derive(Debug)]
@@ -167,6 +174,9 @@ impl Driver {
             drained: Notify::new(),
             lost_data_dir: Notify::new(),
             keeper: OnceLock::new(),
+            reporter: OnceLock::new(),
+            names: Names::default(),
+            fills: filling::Fills::default(),
         })
     }
 

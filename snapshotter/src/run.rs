@@ -60,6 +60,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     refuse_foreign_root(&config.root)?;
     private_directory(&config.root)?;
+    nydus_registry::private::check_dir(&config.root);
     // The mount table has resolved paths, and a symlink may be changed later.
     config.root = canonical(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;

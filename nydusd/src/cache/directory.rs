@@ -83,6 +83,7 @@ impl CacheDir {
             }
             other => other.map_err(|source| CacheError::Directory { dir: path.clone(), source })?,
         }
+        private::check_dir(&path);
         Ok(Self::new(Some(path), verify))
     }
 

@@ -8,6 +8,8 @@
 
 pub mod collections;
 pub mod plain;
+pub mod preheat;
+pub mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -231,6 +231,34 @@ impl Http {
         Ok(response)
     }
 
+    /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host elsewhere may not lead to
+    /// this machine's loopback: a literal address is not contacted, and the response of a name that resolves to it is dropped.
+    #[doc(hidden)]
+    pub async fn after_redirect<E: From<HttpError>>(
+        &self,
+        redirect: Response,
+        url: &Url,
+        hop: impl Future<Output = Result<Response, E>>,
+    ) -> Result<Response, E> {
+        let is_guarded = self.0.options.reach != Reach::Everywhere && !self.is_from_loopback(&redirect);
+        drop(redirect);
+        let refusal = || {
+            let reason = "another machine has redirected to this one's loopback, which is blocked".to_owned();
+            Err(HttpError::Connect { host: authority(url), proxy: None, reason, slow: false }.into())
+        };
+        if is_guarded && (is_loopback(url) || matches!(url.host_str(), Some("0.0.0.0" | "[::]"))) {
+            return refusal();
+        }
+        let response = hop.await?;
+        if is_guarded && self.is_from_loopback(&response) { refusal() } else { Ok(response) }
+    }
+
+    fn is_from_loopback(&self, response: &Response) -> bool {
+        let is_direct = self.0.options.proxy == Proxy::Direct || self.0.environment.proxy_for(response.url()).is_none();
+        let address = response.remote_addr().map(|address| address.ip().to_canonical());
+        is_direct && address.is_some_and(|address| address.is_loopback() || address.is_unspecified())
+    }
+
     /// Returns the body of a response, with the stall timeout.
     pub fn body(&self, response: Response) -> Body {
         let lane = response.extensions().get::<Lane>().cloned();

@@ -6,7 +6,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
@@ -27,6 +27,25 @@ pub fn own_dir(path: &Path) -> io::Result<()> {
     create_dir(path)?;
     tighten(path);
     Ok(())
+}
+
+/// Warns if another user could change what is in a directory that the configuration names. It is used all the same.
+pub fn check_dir(path: &Path) {
+    if let Some(flaw) = flaw(path) {
+        tracing::warn!(path = %path.display(), "state directory {flaw}, so another user can alter its files; use one that only this program's user can write to");
+    }
+}
+
+fn flaw(path: &Path) -> Option<&'static str> {
+    let is_foreign = |found: &fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&found.uid());
+    // Without a trailing slash, which would follow a link.
+    let (named, found) = (path.components().as_path().symlink_metadata().ok()?, path.metadata().ok()?);
+    match () {
+        () if named.is_symlink() && is_foreign(&named) => Some("is a link of another user"),
+        () if is_foreign(&found) => Some("belongs to another user"),
+        () if found.mode() & 0o022 != 0 => Some("is writable by its group or by others"),
+        () => None,
+    }
 }
 
 /// Returns the permissions for a temporary directory.
@@ -90,6 +109,24 @@ mod tests {
 
     fn mode(path: &Path) -> u32 {
         path.metadata().unwrap().permissions().mode() & 0o7777
+    }
+
+    #[test]
+    fn shared_directories_are_found() {
+        let parent = tempfile::tempdir().unwrap();
+        let (dir, link) = (parent.path().join("dir"), parent.path().join("link"));
+        create_dir(&dir).unwrap();
+        std::os::unix::fs::symlink(&dir, &link).unwrap();
+        for (mode, is_shared) in [(0o1777, true), (0o770, true), (0o755, false)] {
+            fs::set_permissions(&dir, Permissions::from_mode(mode)).unwrap();
+            assert_eq!([&dir, &link].map(|path| flaw(path).is_some()), [is_shared; 2], "{mode:o}");
+        }
+        if nix::unistd::geteuid().is_root() {
+            std::os::unix::fs::lchown(&link, Some(4711), None).unwrap();
+            assert_eq!([flaw(&dir), flaw(&link.join(""))], [None, Some("is a link of another user")]);
+            std::os::unix::fs::chown(&dir, Some(4711), None).unwrap();
+            assert_eq!(flaw(&dir), Some("belongs to another user"));
+        }
     }
 
     #[test]

@@ -216,7 +216,7 @@ impl Blob {
     }
 
     /// Records a use of `piece`.
-    pub(super) fn touch(&self, piece: u64) {
+    pub(crate) fn touch(&self, piece: u64) {
         let now = self.files.dir.now();
         self.usage.get(piece as usize).inspect(|usage| usage.read_at.store(now, Ordering::Relaxed));
         self.files.last_read.store(now, Ordering::Relaxed);

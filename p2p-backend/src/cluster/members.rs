@@ -128,6 +128,13 @@ impl Members {
         list.await.ok()
     }
 
+    /// Returns the members that went down in the last hour without leaving, and whose address no other has taken.
+    pub(super) async fn lost(&self) -> Option<Vec<Member>> {
+        let (answer, lost) = oneshot::channel();
+        self.commands.send(Command::Lost(answer)).await.ok()?;
+        lost.await.ok()
+    }
+
     /// Announces the departure and ends the task.
     pub(super) async fn leave(&self) {
         let (answer, left) = oneshot::channel();

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::server::{DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, REPORT};
+use super::server::{DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, PREHEAT, REPORT, SUMMARY};
 
 /// Connections per peer for piece requests, each occupied until its response ends. Reports and documents have four more.
 const MAX_PER_PEER: usize = 8;
@@ -57,6 +57,8 @@ struct Slot {
     /// Apart from `documents`, because the answer to an offer waits for one of those.
     offers: Arc<Semaphore>,
     documents: Arc<Semaphore>,
+    /// These wait for downloads.
+    preheats: Arc<Semaphore>,
 }
 
 impl Default for Slot {
@@ -67,6 +69,7 @@ impl Default for Slot {
             reports: Arc::new(Semaphore::new(1)),
             offers: Arc::new(Semaphore::new(1)),
             documents: Arc::new(Semaphore::new(2)),
+            preheats: Arc::new(Semaphore::new(3)),
         }
     }
 }
@@ -180,6 +183,8 @@ impl Pool {
             DocumentRequest::Offer => OFFER,
             DocumentRequest::Get => DOCUMENT,
             DocumentRequest::Keep => KEEP,
+            DocumentRequest::Preheat => PREHEAT,
+            DocumentRequest::Summary => SUMMARY,
         };
         self.send(peer, address, request(address, path, body), &|| ()).await
     }
@@ -198,7 +203,8 @@ impl Pool {
             match request.uri().path() {
                 PIECE_REQUEST => slot.requests.clone(),
                 OFFER => slot.offers.clone(),
-                DOCUMENT | KEEP => slot.documents.clone(),
+                DOCUMENT | KEEP | SUMMARY => slot.documents.clone(),
+                PREHEAT => slot.preheats.clone(),
                 _ => slot.reports.clone(),
             }
         };

@@ -67,6 +67,8 @@ pub(super) const REACH_GOSSIP: &str = "/swarm/1/reach-gossip";
 pub(super) const OFFER: &str = "/swarm/1/offer";
 pub(super) const DOCUMENT: &str = "/swarm/1/document";
 pub(super) const KEEP: &str = "/swarm/1/keep";
+pub(super) const PREHEAT: &str = "/swarm/1/preheat";
+pub(super) const SUMMARY: &str = "/swarm/1/summary";
 /// Timeout for the connection to a gossip port: allows for two lost SYNs.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -87,6 +89,10 @@ pub enum DocumentRequest {
     Get,
     /// The receiver is to hold the files that one lists, or to drop them.
     Keep,
+    /// The receiver is to fetch the pieces that one lists.
+    Preheat,
+    /// The sender wants the receiver's account of itself.
+    Summary,
 }
 
 /// Handles messages from members.
@@ -289,10 +295,12 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
-            OFFER | DOCUMENT | KEEP => {
+            OFFER | DOCUMENT | KEEP | PREHEAT | SUMMARY => {
                 let request = match path.as_str() {
                     OFFER => DocumentRequest::Offer,
                     KEEP => DocumentRequest::Keep,
+                    PREHEAT => DocumentRequest::Preheat,
+                    SUMMARY => DocumentRequest::Summary,
                     _ => DocumentRequest::Get,
                 };
                 let answer = self.handler.asked_about_document(from, request, body).await;

@@ -203,7 +203,7 @@ impl Collections {
                     return Ok((address.tagged(reference.tag().unwrap_or(LATEST)), digest));
                 }
                 let registry = canonical(reference.registry());
-                if !self.proxy.parser.registries.contains(&registry) {
+                if !self.proxy.parser.admits(&registry) {
                     return Err(Error::Invalid(crate::proxy::request::Refused::Registry(registry).to_string()));
                 }
                 Address::Artifact {

@@ -63,6 +63,30 @@ struct Descriptor {
     platform: Option<serde_json::Value>,
 }
 
+/// `OS/ARCHITECTURE[/VARIANT]`.
+#[derive(Debug, Clone)]
+pub(super) struct Platform(Vec<String>);
+
+impl Platform {
+    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        let name = |part: &str| match &*part.to_ascii_lowercase() {
+            "x86_64" => "amd64".to_owned(),
+            "aarch64" => "arm64".to_owned(),
+            other => other.to_owned(),
+        };
+        let parts: Vec<String> = text.split('/').map(name).collect();
+        let is_valid = (2..=3).contains(&parts.len()) && !parts.iter().any(String::is_empty);
+        let invalid = || Error::Invalid(format!("{text:?} is no platform; write it like linux/amd64 or linux/arm/v7"));
+        is_valid.then_some(Self(parts)).ok_or_else(invalid)
+    }
+
+    fn is(&self, listed: &serde_json::Value) -> bool {
+        let mut parts = ["os", "architecture", "variant"].into_iter().zip(&self.0);
+        // arm64 is v8 unless it says otherwise.
+        parts.all(|(key, own)| listed[key] == **own || (own == "v8" && listed[key].is_null()))
+    }
+}
+
 impl Descriptor {
     fn annotation(&self, name: &str) -> Option<&str> {
         self.annotations.as_ref()?.get(name).map(String::as_str)
@@ -90,19 +114,14 @@ impl Descriptor {
     }
 
     /// Ranks an entry of an index; none if it is for another platform.
-    fn rank(&self) -> Option<bool> {
-        let own = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        };
+    fn rank(&self, wanted: &Platform) -> Option<bool> {
         let platform = self
             .platform
             .as_ref()
             .filter(|platform| platform["architecture"].as_str().is_some_and(|it| !it.is_empty()));
         let is_nydus = self.artifact_type.contains("nydus")
             || platform.is_some_and(|it| it["os.features"].to_string().contains("nydus"));
-        platform.is_none_or(|platform| platform["architecture"] == own && platform["os"] == "linux").then_some(is_nydus)
+        platform.is_none_or(|platform| wanted.is(platform)).then_some(is_nydus)
     }
 }
 
@@ -202,10 +221,11 @@ impl Collections {
         let mut bytes = self.manifest(registry, repo, revision, caller).await?;
         let mut manifest = read_manifest(&bytes)?;
         if !manifest.manifests.is_empty() {
-            let best =
-                manifest.manifests.iter().rev().filter(|entry| entry.rank().is_some()).max_by_key(|entry| entry.rank());
-            let best =
-                best.ok_or_else(|| Error::Missing("its index has nothing for this machine's platform".into()))?;
+            let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
+            let wanted = caller.platform.clone().map_or_else(own, Ok)?;
+            let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((entry.rank(&wanted)?, entry)));
+            let missing = || Error::Missing(format!("its index has nothing for the platform {}", wanted.0.join("/")));
+            let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
             bytes = self.manifest(registry, repo, &format!("sha256:{}", best.object()?.0), caller).await?;
             manifest = read_manifest(&bytes)?;
         }

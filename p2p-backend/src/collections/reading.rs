@@ -210,7 +210,9 @@ impl Collections {
         self.prove(listing, caller, Urgency::Demand, progress).await?;
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
-            self.driver.fill(&pin, &context, || true).await;
+            if let Err(Some(error)) = self.driver.fill_range(&pin, &context, 0..pin.pieces(), || true).await {
+                return Err(explain(file, error.into()));
+            }
             if !self.driver.is_whole(&pin).await {
                 return Err(Error::NoRoom(format!(
                     "{:?} could not be cached; check the free space of the mirror's data_dir",

@@ -16,7 +16,7 @@ use super::listing::Listing;
 use super::put::PutId;
 use super::{Caller, Collections, Error, Progress};
 use crate::cache::lock;
-use crate::transfer::local::Keeper;
+use crate::transfer::local::Responder;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Unanswered requests in a row after which another node is asked.
@@ -54,7 +54,7 @@ enum Answer {
     Failed(String),
 }
 
-impl Keeper for Collections {
+impl Responder for Collections {
     fn asked(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {
         async move {
             let Request { id, replica } = serde_json::from_slice(&request).ok()?;

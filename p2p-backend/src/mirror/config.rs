@@ -3,14 +3,17 @@
 //! An unknown key is an error: a misspelt quota must not be found when the disk is full.
 //! [`Config::load`] returns validated values; the rest of the mirror parses no configuration text.
 
+mod extra;
+pub(crate) mod proxy;
 pub(crate) mod source;
+pub(super) mod warnings;
+mod written;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
@@ -18,13 +21,12 @@ use crate::cluster;
 use crate::quantity::duration;
 use nydus_registry::http::Reach;
 use nydus_registry::input;
-use nydus_registry::registry::WHOLE_BLOB;
-use nydus_registry::space::{Limits, Share, Size};
 use nydus_registry::text::{from_toml, report, without_userinfo};
-use source::SourceConfig;
+use written::{WrittenConfig, WrittenTimeouts};
 
 pub use crate::compat::mirror_config::*;
 pub use crate::quantity::parse_size;
+pub use extra::ExtraConfig;
 
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
 pub const DEFAULT_PATH: &str = "/etc/nydus/nydus-p2p.toml";
@@ -93,113 +95,6 @@ pub struct Config {
     pub swarm: Option<cluster::Config>,
 }
 
-/// The file, which has more keys than [`Config`].
-#[derive(Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct WrittenConfig {
-    listen: SocketAddr,
-    health_listen: SocketAddr,
-    metrics_listen: SocketAddr,
-    data_dir: PathBuf,
-    quota: Size,
-    keep_free: Option<Share>,
-    min_free: Option<Share>,
-    default_registry: String,
-    prefetch: bool,
-    log_level: String,
-    timeouts: Timeouts,
-    rights: AuthTtl,
-    #[serde(rename = "mirror")]
-    mirrors: Vec<Mirror>,
-    #[serde(rename = "registry")]
-    registries: Vec<Registry>,
-    swarm: Option<cluster::Config>,
-    /// [`ExtraConfig`] reads these three.
-    #[serde(rename = "trust_peer_sums")]
-    _trust_peer_sums: IgnoredAny,
-    #[serde(rename = "pod_listen")]
-    _pod_listen: IgnoredAny,
-    #[serde(rename = "source")]
-    _sources: IgnoredAny,
-}
-
-impl Default for WrittenConfig {
-    fn default() -> Self {
-        let Config {
-            listen,
-            health_listen,
-            metrics_listen,
-            data_dir,
-            quota,
-            default_registry,
-            prefetch,
-            log_level,
-            timeouts,
-            rights,
-            mirrors,
-            registries,
-            swarm,
-        } = Config::default();
-        let (quota, keep_free, min_free) = (Size(quota), None, None);
-        Self {
-            listen,
-            health_listen,
-            metrics_listen,
-            data_dir,
-            quota,
-            default_registry,
-            prefetch,
-            log_level,
-            timeouts,
-            rights,
-            mirrors,
-            registries,
-            swarm,
-            keep_free,
-            min_free,
-            _trust_peer_sums: IgnoredAny,
-            _pod_listen: IgnoredAny,
-            _sources: IgnoredAny,
-        }
-    }
-}
-
-impl From<WrittenConfig> for Config {
-    fn from(written: WrittenConfig) -> Self {
-        let WrittenConfig {
-            listen,
-            health_listen,
-            metrics_listen,
-            data_dir,
-            quota: Size(quota),
-            default_registry,
-            prefetch,
-            log_level,
-            timeouts,
-            rights,
-            mirrors,
-            registries,
-            swarm,
-            ..
-        } = written;
-        Self {
-            listen,
-            health_listen,
-            metrics_listen,
-            data_dir,
-            quota,
-            default_registry,
-            prefetch,
-            log_level,
-            timeouts,
-            rights,
-            mirrors,
-            registries,
-            swarm,
-        }
-    }
-}
-
 /// The `[timeouts]` section.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(from = "WrittenTimeouts")]
@@ -216,108 +111,6 @@ pub struct Timeouts {
     pub headers: Duration,
     /// For open requests at shutdown.
     pub drain: Duration,
-}
-
-/// The section in the file, which has more keys than [`Timeouts`].
-#[derive(Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct WrittenTimeouts {
-    #[serde(deserialize_with = "duration")]
-    connect: Duration,
-    #[serde(deserialize_with = "duration")]
-    first_byte_mirror: Duration,
-    #[serde(deserialize_with = "duration")]
-    first_byte_registry: Duration,
-    #[serde(deserialize_with = "duration")]
-    stall: Duration,
-    #[serde(deserialize_with = "duration")]
-    headers: Duration,
-    #[serde(deserialize_with = "duration")]
-    drain: Duration,
-    #[serde(deserialize_with = "duration")]
-    whole_blob: Duration,
-}
-
-impl Default for WrittenTimeouts {
-    fn default() -> Self {
-        let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = Timeouts::default();
-        Self { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, whole_blob: WHOLE_BLOB }
-    }
-}
-
-impl From<WrittenTimeouts> for Timeouts {
-    fn from(written: WrittenTimeouts) -> Self {
-        let WrittenTimeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, .. } = written;
-        Self { connect, first_byte_mirror, first_byte_registry, stall, headers, drain }
-    }
-}
-
-/// More settings from the same file. Adding them to [`Config`] would break programs that build it with struct literals.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct ExtraConfig {
-    /// Timeout for the first byte of a whole-blob request.
-    pub whole_blob: Duration,
-    /// `keep_free` and `min_free`; the quota is that of [`Config`].
-    pub(crate) limits: Limits,
-    /// The address for callers that may use only the sources.
-    pub(crate) pod_listen: Option<SocketAddr>,
-    pub(crate) sources: Vec<SourceConfig>,
-    /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
-    pub(crate) trust_peer_sums: bool,
-}
-
-impl Default for ExtraConfig {
-    fn default() -> Self {
-        Self {
-            whole_blob: WHOLE_BLOB,
-            limits: Limits::default(),
-            pod_listen: None,
-            sources: Vec::new(),
-            trust_peer_sums: false,
-        }
-    }
-}
-
-impl ExtraConfig {
-    /// Reads `path`, which must be a valid [`Config`].
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = input::read_text(path, input::MAX_CONFIG)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        Self::parse(&text, path)
-    }
-
-    pub(super) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        #[derive(Deserialize)]
-        struct File {
-            #[serde(default)]
-            timeouts: WrittenTimeouts,
-            keep_free: Option<Share>,
-            min_free: Option<Share>,
-            pod_listen: Option<SocketAddr>,
-            #[serde(default)]
-            source: Vec<SourceConfig>,
-            #[serde(default)]
-            trust_peer_sums: bool,
-        }
-        let file: File =
-            from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
-        let whole_blob = file.timeouts.whole_blob;
-        if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
-            let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
-            return Err(ConfigError::Value { key: "timeouts.whole_blob".into(), reason });
-        }
-        let limits = Limits::new(None, file.keep_free, file.min_free);
-        let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
-        source::check(&file.source)?;
-        Ok(Self {
-            whole_blob,
-            limits,
-            pod_listen: file.pod_listen,
-            sources: file.source,
-            trust_peer_sums: file.trust_peer_sums,
-        })
-    }
 }
 
 /// Lifetimes in the authorization cache.
@@ -565,6 +358,9 @@ fn some_url<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Url>, D::Error>
 
 #[cfg(test)]
 mod tests {
+    use nydus_registry::registry::WHOLE_BLOB;
+    use nydus_registry::space::Limits;
+
     use super::*;
 
     fn parse(text: &str) -> Result<Config, ConfigError> {
@@ -593,7 +389,8 @@ mod tests {
             seeds mdns zone tls most_members window node_window backlog uploads_per_piece waiters_per_piece
             uploads queue prefetch_window prefetch_reads prefetch_rate upload_rate download_rate source_rate
             trust hedge peer_timeout keepalive_interval deadline lease report registry_fallback_after
-            registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen kind offline s3_region pods";
+            registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen kind offline s3_region pods
+            show_private_names regex use_tls redirect filtered_query_params direct";
         for key in keys.split_whitespace() {
             assert!(
                 text.lines().any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),

@@ -31,6 +31,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
 use crate::collections::Collections;
+use crate::status::Status;
 use crate::transfer::Driver;
 
 /// Interval between checks that the socket exists.
@@ -68,7 +69,7 @@ impl Control {
     }
 
     /// Serves until dropped, and makes the socket again if it is deleted.
-    pub(crate) async fn run(mut self, driver: Arc<Driver>, collections: Arc<Collections>) {
+    pub(crate) async fn run(mut self, driver: Arc<Driver>, collections: Arc<Collections>, status: Arc<Status>) {
         let listed = collections.clone();
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
         let (asked, raised) = (epoch.clone(), epoch);
@@ -79,6 +80,7 @@ impl Control {
         };
         let mut router = Router::new()
             .route("/cache", get(move |driver| list(driver, listed)))
+            .route("/status", get(async move || Json(&status.cluster().await.full).into_response()))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/cache/verify", post(verify));

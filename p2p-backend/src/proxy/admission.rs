@@ -39,6 +39,8 @@ pub(super) struct ContentRequest {
     pub(super) daemon: Option<Name>,
     /// The size, if another front end has admitted the caller.
     pub(super) admitted: Option<u64>,
+    /// A range has the rest of the blob fetched.
+    pub(super) prefetches: bool,
 }
 
 impl Proxy {
@@ -46,7 +48,8 @@ impl Proxy {
     pub(crate) async fn admit_blob(self: &Arc<Self>, context: &FetchContext) -> Result<u64, Failure> {
         self.driver.wake(context.digest()).await;
         let context = Arc::new(context.clone());
-        let content = ContentRequest { context, head: true, mark: None, daemon: None, admitted: None };
+        let content =
+            ContentRequest { context, head: true, mark: None, daemon: None, admitted: None, prefetches: false };
         Ok(self.admit(&content, None).await?.0)
     }
 

@@ -9,19 +9,16 @@ use axum::response::Response;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use nydus_rafs::Digest;
-use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
 use super::request::daemon;
-use super::{CONTENT_DIGEST, Proxy, etag, lock, text};
-use crate::cache::store::Pin;
+use super::{CONTENT_DIGEST, Proxy, etag, text};
+use crate::origin::Origin;
 use crate::proxy::failure::Failure;
-use crate::serve::body;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, begins};
+use crate::serve::{body, prefetch};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
@@ -39,7 +36,8 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
         let (head, daemon) = (request.method == Method::HEAD, daemon(&request.headers));
-        let content = ContentRequest { context: Arc::new(context), head, mark: None, daemon, admitted: Some(size) };
+        let (context, prefetches) = (Arc::new(context), prefetch::is_wanted(&request.headers, self.prefetch));
+        let content = ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches };
         self.blob(&content, &request.headers, permit).await
     }
 
@@ -137,12 +135,16 @@ impl Proxy {
         let Some(pin) = self.driver.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
         let context = content.context.clone();
         content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
-        if self.prefetch && range.end - range.start < size && content.context.hops.is_empty() {
-            self.fill(&pin, &context);
+        if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
+            self.driver.names.note_blob(&context.access, size);
         }
+        let prefetches = content.prefetches && range.end - range.start < size;
         let is_verified = range == (0..size) && !context.verifies;
         let verification = if is_verified { Verification::of_whole(&pin) } else { Verification::None };
         let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held).with(verification);
+        if prefetches {
+            reader.prefetch_rest();
+        }
         let limit = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
         let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
             if let UpstreamError::Invalid { .. } = *error {
@@ -154,34 +156,5 @@ impl Proxy {
             Failure::Upstream(error)
         })?;
         Ok(body::stream(first, reader, self.stall, vec![self.metrics.served.clone()], permit))
-    }
-
-    /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.
-    fn fill(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
-        if !lock(&self.inflight).insert(pin.digest()) {
-            return;
-        }
-        let duty = Filled { server: self.clone(), digest: pin.digest() };
-        let (pin, context) = (pin.clone(), Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() }));
-        self.driver.spawn(async move {
-            let server = duty.server.clone();
-            if let Ok(_permit) = server.fills.acquire().await {
-                let window = u64::from(nydus_scheduler::MAX_READ_PIECES) * PIECE;
-                server.driver.fill(&pin, &context, || !server.driver.store.is_short_of_disk(window)).await;
-            }
-            drop(duty);
-        });
-    }
-}
-
-/// Removes a blob from the set of background fetches when dropped.
-struct Filled {
-    server: Arc<Proxy>,
-    digest: Digest,
-}
-
-impl Drop for Filled {
-    fn drop(&mut self) {
-        lock(&self.server.inflight).remove(&self.digest);
     }
 }

@@ -63,6 +63,12 @@ struct Blocked {
 }
 
 impl Connection {
+    /// Whether its other end is on this machine.
+    pub(crate) fn is_local(&self) -> bool {
+        let ends = self.stream.peer_addr().ok().zip(self.stream.local_addr().ok());
+        ends.is_some_and(|(theirs, own)| theirs.ip().to_canonical().is_loopback() || theirs.ip() == own.ip())
+    }
+
     /// Returns the result of a write, or a timeout if it is blocked and the caller has not read for too long.
     fn moved<T>(&mut self, wrote: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         if wrote.is_ready() {

@@ -18,6 +18,7 @@ use super::manifest_cache::Manifest;
 use super::request::{ParsedRequest, Target};
 use super::{ANY_MANIFEST, Proxy};
 use crate::cache::document::{Document, Head, seconds_since_1970};
+use crate::mirror::config::canonical;
 use crate::transfer::upstream::{Anonymous, Call};
 
 /// The registry is asked again after this time.
@@ -60,12 +61,18 @@ impl Proxy {
         let contents = image.manifests.iter().map(|text| manifest(text)).chain(image.blobs.iter().filter_map(blob));
         // The tag comes last, so that it never names what cannot be pulled.
         let mut is_refused = false;
+        let (names, origin) = (&self.driver.names, format!("{}/{}", canonical(&image.registry), image.repository));
+        let note = |(at, text): (usize, &String)| {
+            names.note_manifest(&origin, image.tag.as_deref().filter(|_| at == 0), text.as_bytes())
+        };
+        let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
         for content in contents.chain(tag) {
             match self.record(image, &content, is_refused).await {
                 Some(is_public) => is_refused |= !is_public && content.manifest.is_some(),
                 None => return false,
             }
         }
+        named.into_iter().filter(|_| !is_refused).for_each(|key| names.publish(key));
         true
     }
 

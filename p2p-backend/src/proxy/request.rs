@@ -202,8 +202,12 @@ impl RequestParser {
         // `https://index.docker.io/v1/` and `docker.io` are the same registry; its URL comes from the configuration.
         let host = named.split_once("://").map_or(named.as_str(), |(_, rest)| rest);
         let name = canonical(host.split('/').next().unwrap_or_default());
-        let is_admitted = self.registries.iter().any(|entry| entry == ANY_REGISTRY) && may_be_public(&name);
-        if is_admitted || self.lists(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+        if self.admits(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+    }
+
+    /// Whether callers may name a registry.
+    pub(crate) fn admits(&self, name: &str) -> bool {
+        self.lists(name) || (self.registries.iter().any(|entry| entry == ANY_REGISTRY) && may_be_public(name))
     }
 
     /// Whether a registry has an entry of its own.

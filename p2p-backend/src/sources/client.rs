@@ -184,8 +184,13 @@ impl SourceClient {
         credential: &Credential,
         mut suffices: impl FnMut(&Response) -> bool,
     ) -> Result<Response, UpstreamError> {
+        let (http, mut redirect) = (self.client.http(), None);
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.client.http().send(self.authorize(&request, credential)).await;
+            let hop = http.send(self.authorize(&request, credential));
+            let response = match redirect.take() {
+                Some(redirect) => Box::pin(http.after_redirect(redirect, &request.url, hop)).await,
+                None => hop.await,
+            };
             let response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
             if !is_redirect(response.status()) {
                 return Ok(response);
@@ -194,6 +199,7 @@ impl SourceClient {
             if suffices(&response) {
                 return Ok(response);
             }
+            redirect = Some(response);
         }
         Err(self.invalid("redirects in a loop, or too often"))
     }

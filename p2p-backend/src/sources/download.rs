@@ -22,9 +22,9 @@ use super::source::Source;
 use crate::cache::document::Document;
 use crate::cache::store::Pin;
 use crate::origin::{Credential, Origin};
-use crate::serve::body;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, is_open_ended};
+use crate::serve::{body, prefetch};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
@@ -86,6 +86,9 @@ impl Source {
                 request.headers.get(IF_RANGE).is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
             match self.open_range(&file, access, size, request.header(RANGE).filter(|_| is_same)).await {
                 Ok((Opened { range, reader, first }, is_partial)) => {
+                    if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
+                        reader.prefetch_rest();
+                    }
                     if is_partial {
                         let value = format!("bytes {}-{}/{size}", range.start, range.end - 1).parse().ok();
                         answer.headers_mut().extend(value.map(|value| (CONTENT_RANGE, value)));
@@ -143,6 +146,7 @@ impl Source {
             return Err(Failure::Corrupt);
         }
         self.driver.admit(&access, size);
+        self.note_name(&file.locator, access.object, size, access.caller.is_none());
         let (key, credential) = (self.keys.key(&access), file.credential.clone());
         let whole = range == (0..size) || is_open_ended(asked);
         let context =

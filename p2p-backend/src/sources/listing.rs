@@ -60,6 +60,7 @@ impl Source {
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
         self.driver.wake(access.object.0).await;
         self.driver.admit(&access, size);
+        self.note_name(locator, access.object, size, access.caller.is_none());
         let (key, credential) = (self.keys.key(&access), file.credential);
         Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
     }
@@ -93,7 +94,7 @@ impl Sources {
         let for_hub = theirs.authorization.as_ref().filter(|_| source.kind == Kind::HuggingFace).and_then(token);
         let (authorization, query) = (for_hub.or_else(|| theirs.authorization.clone()), theirs.query.clone());
         let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
-        Ok(Credential { authorization, query, is_lent })
+        Ok(Credential { authorization, query, is_lent, filter: None })
     }
 
     /// Returns the source with the longest URL above `url`, and the locator there.
@@ -104,6 +105,17 @@ impl Sources {
         let below =
             below.filter_map(|source| Some((&*source.client.name, path.strip_prefix(source.client.url.path())?)));
         below.min_by_key(|(_, locator)| locator.len()).map(|(name, locator)| (name, locator.to_owned()))
+    }
+
+    /// The same if that source is a file server.
+    pub(crate) fn server_of(&self, url: &Url) -> Option<(String, String)> {
+        let (name, locator) = self.source_of(url)?;
+        (self.named(name).ok()?.kind == Kind::Files).then(|| (name.to_owned(), locator))
+    }
+
+    /// Records the name of a file before it is read.
+    pub(crate) fn note_name(&self, name: &str, locator: &str, object: Object, size: u64) {
+        self.named(name).iter().for_each(|source| source.note_name(locator, object, size, false));
     }
 
     /// Returns the source that has a key of a bucket, and the locator there.

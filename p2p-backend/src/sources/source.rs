@@ -28,6 +28,7 @@ use crate::mirror::config::{AuthTtl, Timeouts};
 use crate::mirror::metrics::NameLabel;
 use crate::mirror::{Config, PrepareError};
 use crate::origin::Credential;
+use crate::status::names::MIN_SIZE;
 use crate::transfer::Driver;
 use crate::transfer::upstream::UpstreamError;
 use crate::transfer::upstream::source::{FileRead, FileReader};
@@ -45,6 +46,8 @@ pub(super) struct Source {
     pub(super) timeouts: Timeouts,
     pub(super) rights: AuthTtl,
     pub(super) offline: Duration,
+    /// The key `prefetch`.
+    pub(super) prefetch: bool,
     pub(super) flights: Flights,
     pub(super) sent: Arc<SentPrefixes>,
     /// By the key of the file's document. They may be signed, and so stay in memory.
@@ -99,6 +102,7 @@ impl Source {
             timeouts: config.timeouts.clone(),
             rights: config.rights,
             offline: entry.offline,
+            prefetch: config.prefetch,
             flights: Flights::default(),
             sent: sent.clone(),
             targets: Mutex::default(),
@@ -116,11 +120,28 @@ impl Source {
 
     /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it opens is public.
     pub(super) fn caller(&self, credential: &Credential) -> Caller {
-        let Credential { authorization, query, is_lent } = credential;
+        let Credential { authorization, query, is_lent, .. } = credential;
         let (header, query) = (authorization.as_ref().map(HeaderValue::as_bytes), query.as_deref().map(str::as_bytes));
         // A header has no line break.
         let parts = [header.unwrap_or_default(), query.unwrap_or_default(), &[u8::from(*is_lent)]];
         (header.is_some() || query.is_some() || *is_lent).then(|| self.keys.caller(&parts.join(&b'\n')))
+    }
+
+    /// Records what the operator calls a file: its model, its URL, or its group.
+    pub(super) fn note_name(&self, locator: &str, object: Object, size: u64, is_public: bool) {
+        let name = match (self.kind, hub::split(locator)) {
+            (Kind::HuggingFace, Some([repository, revision, _])) => (
+                format!(
+                    "hf://{repository}@{}",
+                    revision.get(..7).filter(|_| revision.len() == 40).unwrap_or(&revision)
+                ),
+                false,
+            ),
+            (Kind::PyPi, _) => (format!("packages of source {}", self.client.name), false),
+            _ if size < MIN_SIZE => (format!("small files of source {}", self.client.name), false),
+            _ => (format!("{}{}", self.client.url, path::decode(locator)), true),
+        };
+        self.driver.names.note_file(name, object, size, is_public);
     }
 
     /// Names a file that has no hash by its strong ETag, if it has one. `identity` is what selects it at the source.

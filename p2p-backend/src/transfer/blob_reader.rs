@@ -126,6 +126,11 @@ impl BlobReader {
             .then(|| self.driver.upstreams.whole_blob())
     }
 
+    /// Has the rest of its blob fetched in the background.
+    pub(crate) fn prefetch_rest(&self) {
+        self.driver.fill_later(&self.pin, &self.context);
+    }
+
     pub(crate) fn path(&self) -> &str {
         &self.context.path
     }

@@ -158,8 +158,11 @@ impl Driver {
         request: DocumentRequest,
         body: Bytes,
     ) -> Option<Bytes> {
-        if request == DocumentRequest::Keep {
-            return self.keeper.get()?.upgrade()?.asked(body).await;
+        match request {
+            DocumentRequest::Keep => return self.keeper.get()?.upgrade()?.asked(body).await,
+            DocumentRequest::Summary => return self.reporter.get()?.upgrade()?.asked(body).await,
+            DocumentRequest::Preheat => return Box::pin(self.answer_order(from, &body)).await,
+            DocumentRequest::Get | DocumentRequest::Offer => {}
         }
         // An offer begins with its key.
         let key = Digest(*body.first_chunk()?);

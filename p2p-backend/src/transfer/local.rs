@@ -1,4 +1,4 @@
-//! What collections need of the driver besides reads: blobs that come from a local caller, signatures, and requests to replicas.
+//! What collections need of the driver besides reads: blobs that come from a local caller, signatures, and requests to members.
 
 use std::io;
 use std::sync::Arc;
@@ -10,19 +10,31 @@ use nydus_rafs::Digest;
 use nydus_scheduler::{Object, Peer};
 
 use super::Driver;
+use super::view::find;
 use crate::cache::inflight::FetchGroup;
 use crate::cache::pieces::PieceSource;
 use crate::cache::store::Pin;
-use crate::cluster::member::Standing;
-use crate::cluster::{DocumentRequest, SignedAttestation};
+use crate::cluster::member::{Member, Standing};
+use crate::cluster::{DocumentRequest, RequestError, SignedAttestation, Table};
 
 /// For a peer's answer to [`DocumentRequest::Keep`], which does not wait for its download.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// No piece has this number, so a signature of sums is no attestation.
 const WHOLE: u32 = u32::MAX;
 
-/// Answers [`DocumentRequest::Keep`].
-pub(crate) trait Keeper: std::fmt::Debug + Send + Sync {
+/// Why a member has not answered; completes "it".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unanswered {
+    #[error("runs an older release")]
+    Older,
+    #[error("has left the cluster, or is down")]
+    Gone,
+    #[error("cannot be reached: {0}")]
+    Failed(RequestError),
+}
+
+/// Answers one kind of [`DocumentRequest`].
+pub(crate) trait Responder: std::fmt::Debug + Send + Sync {
     fn asked(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Option<Bytes>>;
 }
 
@@ -65,6 +77,47 @@ impl Driver {
         let others =
             table.iter().filter(|member| member.standing == Standing::Ready && Some(member.peer()) != self.peer());
         others.map(|member| (member.peer(), Some(&member.zone) == zone)).collect()
+    }
+
+    /// Returns this node's record, and those of the other members.
+    pub(crate) fn members(&self) -> (Option<Member>, Vec<Member>) {
+        let table = self.node().map(|node| node.table()).unwrap_or_default();
+        let (mut own, others): (Vec<_>, _) = table.iter().cloned().partition(|it| Some(it.peer()) == self.peer());
+        (own.pop(), others)
+    }
+
+    pub(crate) async fn lost_members(&self) -> Vec<Member> {
+        let Some(node) = self.node() else { return Vec::new() };
+        node.lost().await
+    }
+
+    /// Waits until this node is a ready member, or for `limit`.
+    pub(crate) async fn await_joining(&self, limit: Duration) {
+        let Some((node, me)) = self.node().zip(self.peer()) else { return };
+        let is_ready = |table: &Table| find(table, &me).is_some_and(|own| own.standing != Standing::Joining);
+        // Its peers then fail with their own causes.
+        drop(tokio::time::timeout(limit, node.watch().wait_for(is_ready)).await);
+    }
+
+    /// Returns an answer of at most `limit` bytes. It waits for as long as the peer is a member.
+    pub(crate) async fn ask_member(
+        &self,
+        member: &Member,
+        request: DocumentRequest,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<Bytes, Unanswered> {
+        let node = self.node().ok_or(Unanswered::Gone)?;
+        let mut members = node.watch();
+        let gone = async { members.wait_for(|table| find(table, &member.peer()).is_none()).await.is_ok() };
+        tokio::select! {
+            biased;
+            _ = gone => Err(Unanswered::Gone),
+            answer = node.ask_about_document(member, request, body, limit) => answer.map_err(|error| match error {
+                RequestError::Status { status: http::StatusCode::NOT_FOUND, .. } => Unanswered::Older,
+                error => Unanswered::Failed(error),
+            }),
+        }
     }
 
     /// None if the peer fails, or is of a release without replicas.

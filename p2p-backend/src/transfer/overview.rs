@@ -1,5 +1,11 @@
 //! Status reports for the operator.
 
+use std::collections::BTreeMap;
+
+use nydus_rafs::Digest;
+use nydus_scheduler::protocol::Urgency;
+
+use super::readers::LocalReader;
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
 use crate::mirror::metrics::SourceLabel;
@@ -38,6 +44,18 @@ impl Driver {
             quarantines: metrics.quarantines.get(),
         };
         Some(Diagnosis { status, problems: node.problems() })
+    }
+
+    /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
+    pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
+        let (state, mut all) = (self.state(), BTreeMap::new());
+        for LocalReader { context, .. } in state.readers.values() {
+            all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
+        }
+        for read in state.reads.values() {
+            all.entry(read.object().0).or_insert((false, false)).1 = true;
+        }
+        all
     }
 
     /// Lists the cluster members.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{Failure, Order, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Access, Event, MAX_READ_PIECES, Object, PieceState};
+use nydus_scheduler::{Access, Event, Object, PieceState};
 use tokio::sync::oneshot;
 
 use super::context::FetchContext;
@@ -15,8 +15,8 @@ use super::inflight::Owner;
 use super::upstream::UpstreamError;
 use super::{Driver, DriverState, narrow};
 use crate::cache::blob::Hold;
-use crate::cache::inflight::{End, FetchGroup, InflightPiece, PieceSubscription, Step};
-use crate::cache::pieces::{Claim, PieceLookup};
+use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
+use crate::cache::pieces::Claim;
 use crate::cache::store::Pin;
 use std::sync::atomic::Ordering;
 
@@ -228,28 +228,5 @@ impl Driver {
     pub(super) fn would_deadlock(&self, state: &DriverState, context: &FetchContext, piece: u64) -> bool {
         let piece_state = || state.scheduler.piece_state(&context.access.object, narrow(piece)?);
         self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
-    }
-
-    /// Fetches the missing pieces of a blob into the cache, while it fits and `may_go_on`. `context` has no hops.
-    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>, may_go_on: impl Fn() -> bool) {
-        let mut piece = 0;
-        while piece < pin.pieces() && self.store.fits(pin.size()) && may_go_on() {
-            let held = match pin.look(piece) {
-                PieceLookup::Ready => {
-                    piece += 1;
-                    continue;
-                }
-                PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
-                PieceLookup::Absent => self.launch(pin, context, piece..piece + u64::from(MAX_READ_PIECES), None),
-            };
-            for (number, mut subscription) in held {
-                match subscription.finished().await {
-                    Step::End(End::Unstored | End::Failed(_)) => return,
-                    // It may be evicted again at once.
-                    Step::End(End::Stored) if number == piece => piece += 1,
-                    _ => {}
-                }
-            }
-        }
     }
 }

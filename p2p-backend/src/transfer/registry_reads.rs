@@ -43,6 +43,10 @@ pub(super) struct Read {
 }
 
 impl Read {
+    pub(super) fn object(&self) -> Object {
+        self.request.object
+    }
+
     pub(super) fn covers(&self, object: Object, piece: u32) -> bool {
         self.request.object == object && self.request.pieces.contains(&piece)
     }
@@ -228,7 +232,8 @@ impl Transfer {
         }
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
         let (driver, pin) = (self.driver.clone(), pin.clone());
-        self.driver.spawn(async move { driver.fill(&pin, &context, || true).await });
+        // Its readers see their own failures.
+        self.driver.spawn(async move { drop(driver.fill_range(&pin, &context, 0..pin.pieces(), || true).await) });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {

@@ -5,6 +5,7 @@
 //! is relayed. A caller without one is anonymous, unless the operator lends an account. Link-local addresses are
 //! never contacted, and requests to mirrors list the hops so far.
 
+mod answer;
 mod error;
 mod link;
 mod probe;
@@ -19,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
+use http::{HeaderName, HeaderValue, Method};
 use nydus_rafs::Digest;
 use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
@@ -29,15 +30,17 @@ use crate::cache::store::Store;
 use crate::mirror::config::{ANY_REGISTRY, Account, Config, ExtraConfig, canonical};
 use crate::mirror::metrics::{Metrics, NameLabel, SourceLabel};
 use crate::origin::{self, Origin};
+use answer::{Source, partial};
 use link::{Link, Received};
 use nydus_registry::credentials::Credential;
-use nydus_registry::http::{Body, Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
-use nydus_registry::registry::head::{CONFIRM, length, no_blob};
+use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::registry::head::{CONFIRM, length};
 use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use spool::{Spool, Spools};
-use stream::{Part, Streams};
+use stream::Streams;
 use unlisted::Unlisted;
 
+pub(crate) use answer::Answer;
 pub use error::PrepareError;
 pub(crate) use error::{ErrorBody, UpstreamError};
 pub(crate) use probe::Anonymous;
@@ -80,46 +83,6 @@ pub(crate) struct Call<'a> {
     pub(crate) confirms: bool,
     /// The mirrors that the request came through.
     pub(crate) hops: &'a [String],
-}
-
-/// A successful answer; [`Upstreams::next`] gives its body.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    via: Upstream,
-    registry: String,
-    path: String,
-    body: Source,
-}
-
-/// The source of a response's bytes.
-#[derive(Debug)]
-enum Source {
-    /// Streamed from the upstream.
-    Wire(Body),
-    /// From the spool, if the upstream ignored the range.
-    Spooled { whole: Arc<Spool>, left: Range<u64> },
-    /// The same without room for a spool.
-    Streamed(Box<Part>),
-}
-
-impl Answer {
-    /// Whether the response has more than the requested `range`.
-    pub(crate) fn ignores_range(&self, range: &Range<u64>) -> bool {
-        self.status == StatusCode::OK
-            && no_blob(&self.headers).is_none()
-            && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
-    }
-
-    /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
-    pub(crate) fn brings_all(&self) -> bool {
-        match &self.body {
-            Source::Wire(_) => false,
-            Source::Spooled { whole, .. } => whole.take(),
-            Source::Streamed(part) => part.is_first,
-        }
-    }
 }
 
 /// The configured mirrors and registries.
@@ -219,6 +182,11 @@ impl Upstreams {
             let name = format!("source {}", source.name);
             let mut link = Link::new(name.clone(), client(&name, &url, options)?, true, false);
             link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
+            // A client with `http_proxy` mostly has `https_proxy` too.
+            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+            if let Some(place) = place.filter(|_| url.scheme() == "https" && !extra.proxy.rules.is_empty()) {
+                places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
+            }
             registries.insert(Origin::upstream_of(&source.name), link.into());
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
@@ -279,6 +247,11 @@ impl Upstreams {
     pub(crate) fn close_idle(&self, now: bool) {
         self.spools.close_idle(now);
         self.streams.close_idle();
+    }
+
+    /// Describes the recent failures of the configured upstreams.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.mirrors.iter().chain(self.registries.values()).filter_map(|link| link.problem())
     }
 
     /// Updates the request metrics.
@@ -493,21 +466,6 @@ impl Upstreams {
             (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
         }
     }
-}
-
-/// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
-fn partial(size: u64, left: Range<u64>, body: Source, call: &Call<'_>) -> Result<Answer, UpstreamError> {
-    if left.is_empty() {
-        let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
-        return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
-    }
-    let mut headers = HeaderMap::new();
-    headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
-    if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
-        headers.insert(CONTENT_RANGE, value);
-    }
-    let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
-    Ok(Answer { status: StatusCode::PARTIAL_CONTENT, headers, via: Upstream::Registry, registry, path, body })
 }
 
 impl Account {

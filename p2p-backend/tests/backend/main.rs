@@ -29,6 +29,7 @@ mod reader;
 mod registry;
 mod released;
 mod routes;
+mod security;
 mod server;
 mod sources;
 mod swarm;

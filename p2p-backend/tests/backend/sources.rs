@@ -6,6 +6,7 @@ mod files;
 mod hub;
 mod index;
 mod limits;
+mod proxy_rules;
 mod real;
 
 use std::net::Ipv4Addr;

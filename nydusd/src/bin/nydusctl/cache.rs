@@ -5,7 +5,7 @@ mod ls;
 pub(super) mod places;
 mod prune;
 mod select;
-mod survey;
+pub(super) mod survey;
 pub(super) mod terminal;
 mod verify;
 

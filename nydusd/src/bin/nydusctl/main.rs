@@ -7,11 +7,13 @@ mod info;
 mod metrics;
 mod mirror;
 mod mount;
+mod preheat;
 mod profile;
 mod progress;
 mod put;
 mod set;
 mod swarm;
+mod top;
 mod trace;
 mod umount;
 mod upgrade;
@@ -59,6 +61,11 @@ enum Command {
     Get(get::Options),
     /// Offer a file or a directory to the cluster, and print its name
     Put(put::Options),
+    /// Bring an image, a model or a file onto the nodes of the cluster
+    #[command(after_help = preheat::AFTER_HELP)]
+    Preheat(preheat::Options),
+    /// Watch the cluster's health, traffic and contents, and this node's images
+    Top(top::Options),
     /// Print the image name and digest of a model, an artifact or a put
     #[command(after_help = mirror::URLS)]
     Image(image::Options),
@@ -110,6 +117,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Mount(options) => mount::run(client, options, cli.raw).await,
         Command::Get(options) => get::run(options, cli.raw).await,
         Command::Put(options) => put::run(options, cli.raw).await,
+        Command::Preheat(options) => preheat::run(options, cli.raw).await,
+        Command::Top(options) => top::run(options, cli.sock, cli.raw).await,
         Command::Image(options) => image::run(options, cli.raw).await,
         Command::Profile(options) => profile::run(&client(), options).await,
         Command::Trace(options) => print(&trace::run(&client(), &options, cli.raw).await?),

@@ -240,12 +240,27 @@ impl Mirror {
         request: &impl Serialize,
         verb: &'static str,
     ) -> Result<T, Failure> {
-        let (mut body, mut buffer, mut meter) =
-            (self.post(path, request).await?.into_body(), Vec::new(), Meter::new(verb));
+        let mut meter = Meter::new(verb);
+        let show = |line| {
+            if let Line::Progress { done, total } = line {
+                meter.show(done, total, None);
+            }
+        };
+        self.watch(path, request, show).await
+    }
+
+    /// Makes a long request, and passes the lines before its end to `show`.
+    pub(super) async fn watch<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        request: &impl Serialize,
+        mut show: impl FnMut(Line<T>),
+    ) -> Result<T, Failure> {
+        let (mut body, mut buffer) = (self.post(path, request).await?.into_body(), Vec::new());
         loop {
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 match serde_json::from_slice(buffer.drain(..=end).as_slice()).map_err(broken)? {
-                    Line::Progress { done, total } => meter.show(done, total, None),
+                    line @ (Line::Progress { .. } | Line::Update(_)) => show(line),
                     Line::Result(result) => return Ok(result),
                     Line::Error(text) => return Err(Failure::Refused { status: StatusCode::OK, text }),
                 }
@@ -261,7 +276,7 @@ pub(super) async fn next(body: &mut Incoming) -> Result<Option<Bytes>, Failure> 
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
-async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure> {
+pub(super) async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure> {
     Ok(Limited::new(response.into_body(), MAX_RESPONSE).collect().await.map_err(broken)?.to_bytes())
 }
 

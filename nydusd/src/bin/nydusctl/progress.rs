@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::space::Size;
 
 /// On a terminal, and in a log.
-const INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+pub(super) const INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
 pub(super) struct Meter {
     verb: &'static str,
@@ -48,7 +48,7 @@ impl Drop for Meter {
     }
 }
 
-fn write(text: &str) {
+pub(super) fn write(text: &str) {
     // A closed standard error must not end a transfer.
     let _ = io::stderr().write_all(text.as_bytes());
 }
@@ -59,4 +59,12 @@ pub(super) fn percent(part: u64, whole: u64) -> u64 {
 
 pub(super) fn speed(bytes: u64, time: Duration) -> String {
     format!("{}/s", Size((bytes as f64 / time.as_secs_f64().max(0.001)) as u64))
+}
+
+/// Cuts lines to the size of the terminal, so that none wraps or scrolls. Each ends by clearing the rest of its row.
+pub(super) fn fit_terminal(text: &str) -> Vec<String> {
+    let size = terminal_size::terminal_size().map(|(width, height)| (usize::from(width.0), usize::from(height.0)));
+    let (width, height) = size.unwrap_or((80, 24));
+    let cut = |line: &str| line.chars().take(width.saturating_sub(1)).chain("\x1b[K\n".chars()).collect();
+    text.lines().take(height.saturating_sub(1)).map(cut).collect()
 }

@@ -27,7 +27,9 @@ impl Client {
             response = if next.origin() == call.url.origin() {
                 self.call(&Call { url: next, body: None, ..call.clone() }).await?
             } else {
-                self.send_cross_origin(call, next).await?
+                self.http()
+                    .after_redirect(response, &next, Box::pin(self.send_cross_origin(call, next.clone())))
+                    .await?
             };
         }
         Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })

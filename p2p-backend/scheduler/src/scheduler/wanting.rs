@@ -12,11 +12,13 @@ use crate::context::Timer;
 use crate::download::{Accepts, Download};
 use crate::grid::Object;
 use crate::place::{Place, Scope};
-use crate::port::{Command, Credential, Failure, Order, OutgoingId, ReaderId, Verdict};
+use crate::port::{Command, Credential, Event, Failure, Order, OutgoingId, ReaderId, Verdict};
 use crate::protocol::{Origin, Urgency};
 use crate::readers::LocalReader;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
+use crate::time::Time;
+use crate::view::Peer;
 
 /// The longest wait for a peer's notice that a blob is public.
 const MAX_DEFERRAL: Duration = Duration::from_secs(1);
@@ -191,6 +193,15 @@ impl Scheduler {
         if let Some(claim) = blob.size_hint.take_if(|_| needed) {
             self.accept_size(object, claim);
         }
+    }
+
+    /// Takes a peer's word for the size of a blob that it asks this node to fetch, unless a size is known.
+    pub fn claim_size(&mut self, now: Time, peer: Peer, object: Object, bytes: u64) -> Vec<Command> {
+        self.advance(now);
+        if self.known_size(&object).is_none() {
+            self.accept_size(object, SizeClaim { bytes, by: Some(peer) });
+        }
+        self.step(now, Event::Tick)
     }
 
     fn accept_size(&mut self, object: Object, claim: SizeClaim) {

@@ -50,6 +50,7 @@ pub(super) enum Command {
     Announce(Member),
     Change(Box<dyn FnOnce(&mut Member) + Send>, oneshot::Sender<()>),
     List(oneshot::Sender<Bytes>),
+    Lost(oneshot::Sender<Vec<Member>>),
     Leave(oneshot::Sender<()>),
 }
 
@@ -266,6 +267,17 @@ impl Task {
                 if let Ok(list) = postcard::to_allocvec(&all) {
                     let _ = answer.send(list.into());
                 }
+            }
+            Command::Lost(answer) => {
+                let live: HashSet<_> = self.table.borrow().iter().map(|it| it.address).collect();
+                let down = self
+                    .foca
+                    .iter_membership_state()
+                    .filter(|it| it.state() == foca::State::Down)
+                    .map(foca::Member::id);
+                let is_lost =
+                    |it: &&Member| it.standing == Standing::Ready && it.is_valid() && !live.contains(&it.address);
+                drop(answer.send(down.filter(is_lost).cloned().collect()));
             }
             Command::Leave(_) => {}
         }

@@ -16,6 +16,8 @@ use nydus_registry::control::collections::{Line, Named, Pin};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::cache::lock;
+use crate::collections::preheat::Shown;
 use crate::collections::{Caller, Collections, Error, Progress};
 use crate::sources::Listener;
 
@@ -46,6 +48,7 @@ pub(super) fn routes(collections: Arc<Collections>) -> Router {
         .route("/puts", post(begin_put))
         .route("/puts/{id}", post(finish_put))
         .route("/puts/{id}/{sha256}", put(receive))
+        .route("/preheat", post(preheat))
         .route("/cache/pin", post(pin))
         .route("/cache/unpin", post(|own, body| release(own, body, false)))
         .route("/cache/rm", post(|own, body| release(own, body, true)))
@@ -70,12 +73,22 @@ fn lines<T: Serialize, F: Future<Output = Result<T, Error>> + Send + 'static>(
     task: impl FnOnce(Arc<Progress>) -> F,
 ) -> Reply {
     let progress = Arc::new(Progress::default());
-    let lines = futures::stream::unfold(Some((Box::pin(task(progress.clone())), progress)), |running| async move {
+    follow(task(progress.clone()), move || {
+        let (done, total) = progress.get();
+        Line::Progress { done, total }
+    })
+}
+
+fn follow<T: Serialize>(
+    task: impl Future<Output = Result<T, Error>> + Send + 'static,
+    progress: impl Fn() -> Line<T> + Send + 'static,
+) -> Reply {
+    let lines = futures::stream::unfold(Some((Box::pin(task), progress)), |running| async move {
         let (mut task, progress) = running?;
-        let (line, next) = match (tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await, progress.get()) {
-            (Ok(Ok(result)), _) => (Line::Result(result), None),
-            (Ok(Err(error)), _) => (Line::Error(error.to_string()), None),
-            (Err(_), (done, total)) => (Line::Progress { done, total }, Some((task, progress))),
+        let (line, next) = match tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await {
+            Ok(Ok(result)) => (Line::Result(result), None),
+            Ok(Err(error)) => (Line::Error(error.to_string()), None),
+            Err(_) => (progress(), Some((task, progress))),
         };
         Some((Ok::<_, Infallible>(serde_json::to_string(&line).ok()? + "\n"), next))
     });
@@ -130,6 +143,12 @@ async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let (Pin { url, expires }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Node));
     let listing = own.resolve(&url, &mut caller).await?;
     lines(|progress| async move { own.pin(&url, &listing, expires, &caller, &progress).await })
+}
+
+async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let (asked, caller, report) = (parse(&body)?, Caller::new(&headers, Listener::Node), Shown::default());
+    let shown = report.clone();
+    follow(async move { own.preheat(&asked, caller, &report).await }, move || Line::Update(lock(&shown).clone()))
 }
 
 async fn release(State(own): Own, body: Bytes, removes: bool) -> Reply {

@@ -41,12 +41,14 @@ pub(super) struct Link {
     unreachable_until: Mutex<Option<Instant>>,
     /// When a failure was last logged.
     last_logged: Mutex<Option<Instant>>,
+    /// The last failure, without the name of what was read.
+    problem: Mutex<Option<(Instant, String)>>,
 }
 
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
-        let (files, received, unreachable_until, last_logged) = Default::default();
-        Self { name, client, trusted, lends, files, received, unreachable_until, last_logged }
+        let (files, received, unreachable_until, last_logged, problem) = Default::default();
+        Self { name, client, trusted, lends, files, received, unreachable_until, last_logged, problem }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
@@ -63,12 +65,28 @@ impl Link {
         if error.is_outage() {
             *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
         }
+        let problem = match error {
+            UpstreamError::Busy { .. } => Some("is rate-limited by"),
+            UpstreamError::Broken { .. } => Some("gets server errors from"),
+            UpstreamError::Unreachable { .. } | UpstreamError::Silent { .. } => Some("cannot reach"),
+            _ => None,
+        };
+        if let Some(problem) = problem {
+            *self.problem.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((now, format!("{problem} {}{}", self.name, error.advice())));
+        }
         if error.is_upstream_fault()
             && should_log(&mut self.last_logged.lock().unwrap_or_else(PoisonError::into_inner), now)
         {
             let advice = error.advice();
             tracing::warn!(upstream = %self.name, what, "could not read upstream: {error}{advice}");
         }
+    }
+
+    /// Describes a failure of the last minute.
+    pub(super) fn problem(&self) -> Option<String> {
+        let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        problem.filter(|(at, _)| at.elapsed() < 2 * LOG_INTERVAL).map(|(_, text)| text)
     }
 
     pub(super) fn invalid(&self, reason: &str) -> UpstreamError {

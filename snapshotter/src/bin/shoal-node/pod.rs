@@ -32,6 +32,8 @@ pub(crate) enum Command {
     Ready,
     /// Write the mirror's configuration, once the installer has made its directory
     Mirror(mirror::Options),
+    /// Wait for SIGTERM, in a pod whose init containers do the work
+    Pause,
     /// Run `doctor` on the pod's node
     Doctor { image: Option<String> },
     /// Make all nodes retire, and wait for them
@@ -47,9 +49,11 @@ pub(crate) enum Command {
 }
 
 pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result<()> {
+    let is_pause = matches!(command, Command::Pause);
     let work = async {
         match command {
             Command::Installer { node, state } => installer::run(Settings::load()?, &node, state).await,
+            Command::Pause => std::future::pending().await,
             Command::Ready => installer::ready(),
             Command::Mirror(options) => mirror::configure(&options).await,
             Command::Doctor { image } => installer::doctor(&Settings::load()?, image).await,
@@ -64,6 +68,6 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         result = work => result,
-        _ = terminate.recv() => bail!("stopped by SIGTERM"),
+        _ = terminate.recv() => if is_pause { Ok(()) } else { bail!("stopped by SIGTERM") },
     }
 }

@@ -18,7 +18,7 @@ const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Places")]
-pub(super) struct Flags {
+pub(crate) struct Flags {
     /// Configuration of the snapshotter [default: /etc/nydus/config.toml]
     #[arg(long, global = true, value_name = "FILE")]
     snapshotter_config: Option<PathBuf>,
@@ -37,10 +37,10 @@ pub(super) struct Flags {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Places {
+pub(crate) struct Places {
     pub(super) daemons: Daemons,
     /// The mirror's `data_dir`.
-    pub(super) mirror: Option<PathBuf>,
+    pub(crate) mirror: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) enum Daemons {
 }
 
 impl Places {
-    pub(super) fn find(flags: Flags, sock: Option<PathBuf>) -> anyhow::Result<Self> {
+    pub(crate) fn find(flags: Flags, sock: Option<PathBuf>) -> anyhow::Result<Self> {
         let Flags { snapshotter_config, root, mirror_config, mirror_dir, no_mirror } = flags;
         let mirror = match mirror_dir {
             Some(dir) => Some(dir),
@@ -88,6 +88,11 @@ impl Places {
 /// Returns the `data_dir` in the mirror's configuration.
 pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into()))
+}
+
+/// Whether the snapshotter's configuration has plain images indexed.
+pub(crate) fn indexes_plain_images(config: Option<PathBuf>) -> anyhow::Result<bool> {
+    Ok(load(config, SNAPSHOTTER_CONFIG)?["experimental"]["enable_cluster_index"] == true)
 }
 
 /// Reads the file `named`, or else the `standard` one if that exists.

@@ -22,7 +22,7 @@ use super::places::{Daemons, Places};
 const MAX_CONCURRENT_CALLS: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(crate) struct Survey {
     pub(super) images: Vec<Image>,
     /// nydusd's directories, then the mirror's.
     pub(super) caches: Vec<Cache>,
@@ -37,18 +37,18 @@ pub(super) struct Survey {
 }
 
 #[derive(Debug, Default, Clone)]
-pub(super) struct Image {
+pub(crate) struct Image {
     /// Its bootstrap snapshot, or without a snapshotter its mountpoint.
     pub(super) id: String,
-    pub(super) names: Vec<String>,
+    pub(crate) names: Vec<String>,
     pub(super) digests: Vec<String>,
     pub(super) blobs: BTreeSet<String>,
     /// Plain bytes, if it is mounted.
-    pub(super) size: Option<u64>,
+    pub(crate) size: Option<u64>,
     /// Whether nydusd has all of it; `None` if it is unknown.
-    pub(super) complete: Option<bool>,
+    pub(crate) complete: Option<bool>,
     /// `None` if it is unknown.
-    pub(super) containers: Option<u32>,
+    pub(crate) containers: Option<u32>,
     /// The snapshot keys of its containers.
     pub(super) snapshots: Vec<String>,
 }
@@ -180,7 +180,7 @@ fn name_of(source: &str) -> String {
 }
 
 impl Survey {
-    pub(super) async fn take(places: &Places) -> Self {
+    pub(crate) async fn take(places: &Places) -> Self {
         let mut survey = Self::default();
         match &places.daemons {
             Daemons::Single(socket) => survey.ask_daemons(vec![socket.clone()], true).await,
@@ -193,6 +193,15 @@ impl Survey {
             survey.ask_mirror(dir).await;
         }
         survey
+    }
+
+    /// Returns nydusd's images, each with the bytes that it has cached, and what could not be asked.
+    pub(crate) fn into_images(self) -> (Vec<(Image, u64)>, Vec<String>) {
+        let blobs = || self.caches.iter().filter(|cache| cache.kind == Kind::Nydusd).flat_map(|cache| &cache.blobs);
+        let cached =
+            |image: &Image| blobs().filter(|(id, _)| image.blobs.contains(*id)).map(|(_, blob)| blob.used).sum();
+        let notes = self.notes.iter().filter(|note| note.severity > Severity::Remark).map(|note| note.text.clone());
+        (self.images.iter().map(|image| (image.clone(), cached(image))).collect(), notes.collect())
     }
 
     /// Whether there is a note of at least this severity.

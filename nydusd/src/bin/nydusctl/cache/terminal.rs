@@ -25,7 +25,7 @@ pub(crate) fn json(value: &Value) -> String {
 }
 
 /// Aligns the cells of rows, those of the columns `right` to the right.
-pub(super) fn table<const N: usize>(rows: &[[String; N]], right: impl std::ops::RangeBounds<usize>) -> String {
+pub(crate) fn table<const N: usize>(rows: &[[String; N]], right: impl std::ops::RangeBounds<usize>) -> String {
     /// A longer cell shifts only its own row.
     const MAX_WIDTH: usize = 100;
     let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(|cell| escape(cell))).collect();

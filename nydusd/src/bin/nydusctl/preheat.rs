@@ -1,0 +1,158 @@
+//! `nydusctl preheat`: brings an image, a model or a file onto the nodes of the cluster.
+
+mod index;
+
+use std::io::{self, IsTerminal as _};
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use anyhow::bail;
+use clap::Args;
+use nydus_registry::control::collections::Line;
+use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
+use nydus_registry::space::Size;
+
+use crate::cache::{places, terminal};
+use crate::mirror::{self, Login, Place};
+use crate::progress::{self, INTERVALS, percent};
+
+pub(super) const AFTER_HELP: &str = "\
+IMAGE is a name as containerd has it. URL is hf://ORG/MODEL[@REVISION][/PATH], https://… or s3://BUCKET/KEY. The registry, hub or server \
+must be configured in nydus-p2p.toml.
+
+This node reads the origin, and the others take from peers, so the credential stays here. Without --credential-file, an image uses \
+Docker's config.json, hf:// HF_TOKEN, and s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+
+Exit status: 0 if all wanted nodes hold all of it; else 1. Repeat the command to continue.";
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[arg(value_name = "IMAGE|URL", value_parser = mirror::url_of)]
+    url: String,
+    /// How many nodes are to hold it; this one is the first
+    #[arg(long, value_name = "N|all", default_value = "all", value_parser = nodes)]
+    nodes: Nodes,
+    /// Only nodes of this zone
+    #[arg(long)]
+    zone: Option<String>,
+    /// Of a multi-platform image, such as linux/arm64 [default: this node's]
+    #[arg(long)]
+    platform: Option<String>,
+    /// Index a plain image for lazy starts [default: if the snapshotter has enable_cluster_index]
+    #[arg(long)]
+    index: bool,
+    #[command(flatten)]
+    login: Login,
+    #[command(flatten)]
+    place: Place,
+    /// Configuration of the snapshotter [default: /etc/nydus/config.toml]
+    #[arg(long, value_name = "FILE")]
+    snapshotter_config: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Nodes(Option<NonZeroU32>);
+
+fn nodes(text: &str) -> Result<Nodes, &'static str> {
+    if text.eq_ignore_ascii_case("all") {
+        return Ok(Nodes(None));
+    }
+    text.parse().map(|number| Nodes(Some(number))).map_err(|_| "give a number from 1, or `all`")
+}
+
+pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
+    let Options { url, nodes: Nodes(nodes), zone, platform, index, login, place, snapshotter_config } = options;
+    let indexes = index || places::indexes_plain_images(snapshotter_config)?;
+    let (mirror, mut screen) = (place.mirror()?.with(login.credential(&url)?), Screen::new());
+    let show = |line| {
+        if let Line::Update(report) = line {
+            screen.show(&report);
+        }
+    };
+    let report: Report = mirror.watch("/preheat", &Preheat { url, nodes, zone, platform }, show).await?;
+    drop(screen);
+    terminal::output(&if raw { terminal::json(&serde_json::to_value(&report)?) } else { describe(&report) })?;
+    let indexed = if indexes { index::build_all(&mirror, &report).await } else { Ok(()) };
+    if report.complete() >= report.wanted {
+        return indexed;
+    }
+    let failures = report.nodes.iter().filter(|node| node.state != State::Complete);
+    let mut causes: Vec<String> = failures.map(|node| format!("{}: {}", title(node), state(&node.state))).collect();
+    if causes.len() > 10 {
+        let more = causes.split_off(10).len();
+        causes.push(format!("and {more} more"));
+    }
+    let asked = report.nodes.iter().filter(|node| node.counts).count();
+    causes.extend((asked < report.wanted).then(|| format!("there are only {}", terminal::count(asked as u64, "node"))));
+    causes.extend(indexed.err().map(|error| format!("{error:#}")));
+    bail!("only {} of {} nodes hold {}: {}", report.complete(), report.wanted, report.url, causes.join("; "))
+}
+
+fn title(node: &NodeReport) -> String {
+    match (&*node.name, &*node.address) {
+        ("", only) | (only, "") => only.to_owned(),
+        (name, address) => format!("{name} ({address})"),
+    }
+}
+
+fn state(state: &State) -> &str {
+    match state {
+        State::Running => "running",
+        State::Complete => "complete",
+        State::Unsupported => "unsupported: it runs an older release",
+        State::Failed(why) => why,
+    }
+}
+
+/// The nodes that need attention come first, then the slowest.
+fn describe(report: &Report) -> String {
+    let mut nodes: Vec<&NodeReport> = report.nodes.iter().collect();
+    nodes.sort_by_key(|node| (node.state == State::Complete, node.state == State::Running, &node.address));
+    let row = |node: &&NodeReport| {
+        let share = if node.state == State::Complete { 100 } else { percent(node.done, report.size) };
+        let role = if node.counts { "" } else { " (reads for the zone)" };
+        [title(node), Size(node.done).to_string(), format!("{share} %"), format!("{}{role}", state(&node.state))]
+    };
+    let (url, size) = (terminal::escape(&report.url), Size(report.size));
+    let rows: Vec<_> = nodes.iter().map(row).collect();
+    format!("{url}: {size}, on {} of {} nodes\n{}", report.complete(), report.wanted, terminal::table(&rows, 1..3))
+}
+
+/// Shows reports on standard error: in place on a terminal, and else now and then.
+struct Screen {
+    is_terminal: bool,
+    last: Instant,
+    lines: usize,
+}
+
+impl Screen {
+    fn new() -> Self {
+        Self { is_terminal: io::stderr().is_terminal(), last: Instant::now(), lines: 0 }
+    }
+
+    fn show(&mut self, report: &Report) {
+        if report.nodes.is_empty() || self.last.elapsed() < if self.is_terminal { INTERVALS.0 } else { INTERVALS.1 } {
+            return;
+        }
+        self.last = Instant::now();
+        if self.is_terminal {
+            self.replace(&progress::fit_terminal(&describe(report)));
+        } else {
+            progress::write(&(describe(report) + "\n"));
+        }
+    }
+
+    fn replace(&mut self, lines: &[String]) {
+        let up = "\x1b[A".repeat(std::mem::replace(&mut self.lines, lines.len()));
+        progress::write(&format!("{up}{}\x1b[J", lines.concat()));
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        if self.lines > 0 {
+            self.replace(&[]);
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! `nydusctl top`: the mirror's status page in a terminal, with the images of this node's nydusd.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use nydus_registry::control::status::{Cluster, Node, NodeState, Traffic};
+use nydus_registry::space::Size;
+use serde_json::json;
+
+use crate::cache::places::{Flags, Places};
+use crate::cache::survey::{Image, Survey};
+use crate::cache::terminal::{self, count, escape, table};
+use crate::mirror::{self, Mirror};
+use crate::progress::{fit_terminal, percent, speed};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Longer than the mirror waits for its peers.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Of each table, on a terminal.
+const MAX_ROWS: usize = 8;
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Print all rows once, as without a terminal
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    places: Flags,
+}
+
+#[derive(Default)]
+struct Sample {
+    cluster: Option<Cluster>,
+    /// With the bytes in nydusd's cache.
+    images: Vec<(Image, u64)>,
+    notes: Vec<String>,
+}
+
+async fn ask(mirror: &Mirror) -> anyhow::Result<Cluster> {
+    let response = async { mirror::whole(mirror.get("/status", &[], 0).await?).await };
+    let Ok(body) = tokio::time::timeout(TIMEOUT, response).await else {
+        anyhow::bail!("the mirror does not answer within {TIMEOUT:?}; see the log of nydus-p2p");
+    };
+    Ok(serde_json::from_slice(&body?)?)
+}
+
+async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
+    let asked = futures::future::OptionFuture::from(mirror.map(ask));
+    let (cluster, survey) = tokio::join!(asked, Survey::take(places));
+    let (images, mut notes) = survey.into_images();
+    let cluster = cluster.and_then(|cluster| cluster.inspect_err(|error| notes.insert(0, error.to_string())).ok());
+    Sample { cluster, images, notes }
+}
+
+pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
+    let mut places = Places::find(places, sock)?;
+    let mirror = places.mirror.take().map(|dir| Mirror::at(&dir));
+    let mut now = sample(&places, mirror.as_ref()).await;
+    if once || raw || !io::stdout().is_terminal() {
+        let images = now.images.iter().map(|(image, cached)| {
+            let Image { names, size, complete, containers, .. } = image;
+            json!({"names": names, "size": size, "cached": cached, "complete": complete, "containers": containers})
+        });
+        let all = json!({"cluster": now.cluster, "images": images.collect::<Vec<_>>(), "notes": now.notes});
+        terminal::output(&if raw { terminal::json(&all) } else { draw(&now, None, usize::MAX) })?;
+        anyhow::ensure!(now.notes.is_empty(), "the result is incomplete: see the notes");
+        return Ok(());
+    }
+    let mut earlier = None;
+    loop {
+        let screen = fit_terminal(&draw(&now, earlier.as_ref(), MAX_ROWS)).concat();
+        write!(io::stdout(), "\x1b[H{screen}\x1b[J").and_then(|()| io::stdout().flush())?;
+        tokio::time::sleep(INTERVAL).await;
+        let last = std::mem::replace(&mut now, sample(&places, mirror.as_ref()).await).cluster;
+        // A large cluster is asked less often.
+        if last.as_ref().map(|it| it.time) != now.cluster.as_ref().map(|it| it.time) {
+            earlier = last;
+        }
+    }
+}
+
+/// Returns a table with at most `most` rows, and nothing without rows.
+fn section<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    numbers: std::ops::Range<usize>,
+    most: usize,
+) -> String {
+    let mut rows: Vec<_> = [head.map(String::from)].into_iter().chain(rows).collect();
+    let more = (rows.len() - 1).saturating_sub(most);
+    rows.truncate(most.saturating_add(1));
+    let more = if more > 0 { format!("\n({more} more: see --once)") } else { String::new() };
+    if rows.len() > 1 { format!("\n\n{}{more}", table(&rows, numbers)) } else { String::new() }
+}
+
+fn draw(Sample { cluster, images, notes }: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
+    let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
+    let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
+    let images = images.iter().map(|(image, cached)| {
+        let complete = image.complete.map(|is| if is { "yes" } else { "no" }.to_owned());
+        let (size, containers) =
+            (image.size.map(|size| Size(size).to_string()), image.containers.map(|it| it.to_string()));
+        [
+            unknown(size),
+            Size(*cached).to_string(),
+            unknown(containers),
+            unknown(complete),
+            unknown(image.names.first().cloned()),
+        ]
+    });
+    let images = section(["SIZE", "NYDUSD", "CONTAINERS", "COMPLETE", "IMAGE ON THIS NODE"], images, 0..3, most);
+    let cluster = cluster.as_ref().map(|cluster| draw_cluster(cluster, earlier, most)).unwrap_or_default();
+    format!("{notes}{cluster}{images}").trim_matches('\n').to_owned()
+}
+
+fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, most: usize) -> String {
+    let Cluster { nodes, problems, traffic: Traffic { served, cache, peers, origin, .. }, saved, .. } = cluster;
+    let name = |node: usize| nodes.get(node).map(|node| node.name.clone()).unwrap_or_default();
+    let up = nodes.iter().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older)).count();
+    let verdict = if problems.is_empty() { "Healthy".into() } else { count(problems.len() as u64, "problem") };
+    let unasked = if cluster.unasked > 0 { format!(", {} more not asked", cluster.unasked) } else { String::new() };
+    let (share, [served, cache, peers, origin, saved]) =
+        (percent(*saved, *served), [served, cache, peers, origin, saved].map(|bytes| Size(*bytes)));
+    let head = format!(
+        "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, peers {peers}, origin {origin}",
+        count(nodes.len() as u64, "node")
+    );
+    let problems = problems.iter().map(|problem| [name(problem.node), problem.text.clone()]);
+    let transfers = cluster.transfers.iter().map(|it| {
+        let held = if it.size > 0 { format!("{} %", percent(it.held, it.size)) } else { "-".into() };
+        let (from, priority) =
+            (if it.reads_origin { "origin" } else { "peers" }, if it.is_prefetch { "prefetch" } else { "demand" });
+        [name(it.node), held, from.into(), priority.into(), it.name.clone().unwrap_or_default()]
+    });
+    let items = cluster.items.iter().map(|item| {
+        let whole = item.held.iter().filter(|(_, bytes)| *bytes >= item.size).count();
+        let here = item.held.iter().find(|(node, _)| *node == 0).map_or(0, |(_, bytes)| percent(*bytes, item.size));
+        let (size, partly) = (Size(item.size).to_string(), item.held.len() - whole);
+        [size, whole.to_string(), partly.to_string(), format!("{here} %"), item.name.clone().unwrap_or_default()]
+    });
+    let received = |node: &Node| node.traffic.peers.saturating_add(node.traffic.origin);
+    let rate = |node: &Node| {
+        let before = earlier?.nodes.iter().find(|it| it.address == node.address && it.state == NodeState::Ready)?;
+        Some(speed(
+            received(node).saturating_sub(received(before)),
+            Duration::from_millis(cluster.time.saturating_sub(earlier?.time)),
+        ))
+    };
+    let rows = nodes.iter().map(|node| {
+        let Traffic { peers, origin, sent, .. } = node.traffic;
+        let [stored, peers, origin, sent] = [node.stored, peers, origin, sent].map(|bytes| Size(bytes).to_string());
+        let state = format!("{:?}", node.state).to_lowercase();
+        [
+            node.name.clone(),
+            state,
+            stored,
+            rate(node).unwrap_or_else(|| "-".into()),
+            peers,
+            origin,
+            sent,
+            node.zone.clone(),
+        ]
+    });
+    [
+        head,
+        section(["NODE", "PROBLEM"], problems, 0..0, most),
+        section(["NODE", "HELD", "FROM", "PRIORITY", "TRANSFER"], transfers, 1..2, most),
+        section(["SIZE", "WHOLE ON", "IN PART", "HERE", "IMAGE, MODEL OR FILE"], items, 0..4, most),
+        section(["NODE", "STATE", "CACHE", "RECEIVING", "PEERS", "ORIGIN", "SENT", "ZONE"], rows, 2..7, most),
+    ]
+    .concat()
+}

@@ -1,0 +1,62 @@
+//! The JSON of `POST /preheat` on the mirror's control socket: a [`Preheat`], answered by [`Line`](super::collections::Line)s of [`Report`]s.
+
+use serde::{Deserialize, Serialize};
+
+/// Brings what is at a URL onto nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Preheat {
+    pub url: String,
+    /// `None`: all.
+    #[serde(default)]
+    pub nodes: Option<std::num::NonZeroU32>,
+    #[serde(default)]
+    pub zone: Option<String>,
+    /// `OS/ARCHITECTURE[/VARIANT]`; `None`: that of the node that is asked.
+    #[serde(default)]
+    pub platform: Option<String>,
+}
+
+/// How far a [`Preheat`] has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// With the commit or digest.
+    pub url: String,
+    pub size: u64,
+    /// The number of nodes that are to hold it.
+    pub wanted: usize,
+    /// The node that reads the origin, then those that were asked.
+    pub nodes: Vec<NodeReport>,
+    /// The blobs of a plain image, in the result.
+    pub plain_blobs: Vec<String>,
+}
+
+impl Report {
+    /// Returns the number of wanted nodes that hold all of it.
+    pub fn complete(&self) -> usize {
+        self.nodes.iter().filter(|node| node.counts && node.state == State::Complete).count()
+    }
+}
+
+/// One node of a [`Report`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Its host name, once it has answered.
+    pub name: String,
+    pub address: String,
+    /// False for a reading node outside the zone.
+    pub counts: bool,
+    pub done: u64,
+    pub state: State,
+}
+
+/// The state of a [`NodeReport`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    Running,
+    Complete,
+    /// It runs a release without preheating.
+    Unsupported,
+    Failed(String),
+}

@@ -1,0 +1,219 @@
+//! Brings a collection onto many nodes.
+//!
+//! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
+//! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
+use nydus_scheduler::grid::PIECE;
+use tokio::sync::watch;
+
+use super::address::Address;
+use super::artifact::Platform;
+use super::listing::{File, Listing, Shape};
+use super::{Caller, Collections, Error};
+use crate::cache::lock;
+use crate::cluster::DocumentRequest;
+use crate::cluster::member::{Member, Standing};
+use crate::origin::Origin;
+use crate::status::host_name;
+use crate::transfer::local::Unanswered;
+use crate::transfer::preheat::{Answer, MAX_BYTES, MAX_PARTS, Order, Part};
+
+/// Orders that a node has at once: one would leave its link idle between them.
+const IN_FLIGHT: usize = 2;
+/// Attempts of an order, and the pause between them.
+const TRIES: (u32, Duration) = (4, Duration::from_secs(1));
+/// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_ANSWER: usize = 4096;
+/// For a node that has just started to find its cluster.
+const JOINING: Duration = Duration::from_secs(30);
+
+/// The state that the caller is shown.
+pub(crate) type Shown = Arc<Mutex<Report>>;
+
+struct Run<'r> {
+    collections: &'r Collections,
+    orders: Vec<Order>,
+    /// The number of orders that this node has carried out; none after its failure.
+    read: watch::Sender<Option<usize>>,
+    report: &'r Shown,
+}
+
+/// An empty order, which finds the nodes that cannot take part; then the pieces; then the confirmations.
+fn orders(listing: &Listing) -> Vec<Order> {
+    let part =
+        |file: &File, pieces| Part { digest: file.object.0.0, size: file.size, origin: file.origin.clone(), pieces };
+    let pieces = listing.distinct().flat_map(|file| {
+        let (all, step) = (file.size.div_ceil(PIECE), MAX_BYTES / PIECE);
+        (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
+    });
+    let empty = Order { total: listing.size(), parts: Vec::new() };
+    let mut orders = vec![empty.clone()];
+    for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
+        let takes = |order: &&mut Order| {
+            order.parts.last().is_some_and(|last| last.pieces.is_some() == part.pieces.is_some())
+                && order.parts.len() < MAX_PARTS
+                && order.bytes() + part.bytes() <= MAX_BYTES
+        };
+        match orders.last_mut().filter(takes) {
+            Some(order) => order.parts.push(part),
+            None => orders.push(Order { parts: vec![part], ..empty.clone() }),
+        }
+    }
+    orders
+}
+
+impl Collections {
+    /// Ends when every node has succeeded or failed. Fails only if nothing could begin.
+    pub(crate) async fn preheat(
+        self: &Arc<Self>,
+        asked: &Preheat,
+        mut caller: Caller,
+        report: &Shown,
+    ) -> Result<Report, Error> {
+        caller.platform = asked.platform.as_deref().map(Platform::parse).transpose()?;
+        let listing = self.resolve(&asked.url, &mut caller).await?;
+        if let Address::Put { .. } = listing.address {
+            return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
+        }
+        for file in listing.distinct() {
+            if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
+                self.sources.note_name(name, locator, file.object, file.size);
+            }
+        }
+        self.driver.await_joining(JOINING).await;
+        let (own, mut others) = self.driver.members();
+        let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
+        let counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
+        let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
+        others.retain(|member| is_in_zone(&member.zone) && member.standing != Standing::Leaving);
+        if others.is_empty() && !counts {
+            let zone = asked.zone.as_deref().unwrap_or_default();
+            return Err(Error::Invalid(format!("no node is in the zone {zone:?}; the cluster has {zones:?}")));
+        }
+        // In an order that a repetition finds again, and that differs between collections.
+        let id = listing.id();
+        others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
+        let wanted = asked.nodes.map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
+        let address = own.map(|own| own.address.to_string()).unwrap_or_default();
+        let nodes = vec![NodeReport { name: host_name(), address, counts, done: 0, state: State::Running }];
+        *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
+
+        let run = Run { collections: self, orders: orders(&listing), read: watch::Sender::new(Some(0)), report };
+        let (places, others) = (others.len().min(wanted - usize::from(counts)), Mutex::new(others));
+        let (read, _) =
+            tokio::join!(run.read(&listing, &caller), join_all((0..places).map(|_| run.fill_place(&others))));
+        read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
+        let mut report = lock(report).clone();
+        if listing.shape == (Shape::Layers { bootstrap: None }) {
+            report.plain_blobs = listing.distinct().map(|file| file.object.0.to_string()).collect();
+        }
+        let (complete, url) = (report.complete(), &report.url);
+        tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
+        Ok(report)
+    }
+}
+
+/// Repeats an attempt that fails.
+async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F) -> Result<(), State> {
+    for _ in 1..TRIES.0 {
+        match attempt().await {
+            Err(State::Failed(_)) => tokio::time::sleep(TRIES.1).await,
+            outcome => return outcome,
+        }
+    }
+    attempt().await
+}
+
+impl Run<'_> {
+    /// Has the node with this position in the report carry out all orders. `done` is told how many it has.
+    async fn follow<F: Future<Output = Result<(), State>>>(
+        &self,
+        node: usize,
+        attempt: impl Fn(usize) -> F,
+        done: impl Fn(usize),
+    ) -> State {
+        let fetches = |at: &usize| self.orders[*at].parts.first().is_none_or(|part| part.pieces.is_some());
+        let (attempt, all) = (&attempt, self.orders.len());
+        let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
+        let mut state = State::Complete;
+        for phase in [0..1, 1..confirmations, confirmations..all] {
+            let orders =
+                futures::stream::iter(phase).map(|at| async move { persist(|| attempt(at)).await.map(|()| at) });
+            let note = |at: usize| {
+                lock(self.report).nodes[node].done += self.orders[at].bytes();
+                done(at + 1);
+                std::future::ready(Ok(()))
+            };
+            if let Err(failed) = orders.buffered(IN_FLIGHT).try_for_each(note).await {
+                state = failed;
+                break;
+            }
+        }
+        lock(self.report).nodes[node].state = state.clone();
+        state
+    }
+
+    async fn read(&self, listing: &Listing, caller: &Caller) -> Result<(), String> {
+        let own = self.collections;
+        // For each part again, because tokens expire.
+        let admit = |part: Part| async move {
+            let file = listing.find(part.object()).ok_or("a file has left the listing")?;
+            own.admit(file, caller).await.map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
+        };
+        let attempt = |at: usize| async move {
+            own.driver.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
+        };
+        match self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))).await {
+            State::Failed(why) => {
+                self.read.send_replace(None);
+                Err(why)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Brings the collection onto one of the candidates. One that fails is replaced.
+    async fn fill_place(&self, candidates: &Mutex<Vec<Member>>) {
+        let next = || lock(candidates).pop();
+        while let Some(member) = next() {
+            let node = {
+                let (nodes, address) = (&mut lock(self.report).nodes, member.address.to_string());
+                nodes.push(NodeReport { name: String::new(), address, counts: true, done: 0, state: State::Running });
+                nodes.len() - 1
+            };
+            let mut read = self.read.subscribe();
+            let has_failed = async move { read.wait_for(Option::is_none).await.is_ok() };
+            tokio::select! {
+                state = self.follow(node, |at| self.send(node, &member, at), drop) => if state == State::Complete { return },
+                _ = has_failed => return,
+            }
+        }
+    }
+
+    async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {
+        let (failed, driver) = (|why: &str| State::Failed(why.to_owned()), &self.collections.driver);
+        // The first order fetches nothing.
+        if self.read.subscribe().wait_for(|read| at == 0 || *read > Some(at)).await.is_err() {
+            return Err(failed("the preheat has ended"));
+        }
+        let order = serde_json::to_vec(&self.orders[at]).map_err(|error| failed(&error.to_string()))?;
+        let asked = driver.ask_member(member, DocumentRequest::Preheat, order.into(), MAX_ANSWER);
+        let answer = match tokio::time::timeout(TIMEOUT, asked).await {
+            Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,
+            Ok(Err(Unanswered::Older)) => return Err(State::Unsupported),
+            Ok(Err(error)) => return Err(failed(&format!("it {error}"))),
+            Err(_) => return Err(failed("it does not finish a request")),
+        };
+        let Answer { name, failure } = answer;
+        lock(self.report).nodes[node].name = name;
+        failure.map_or(Ok(()), |why| Err(State::Failed(why)))
+    }
+}

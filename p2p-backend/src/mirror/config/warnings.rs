@@ -1,0 +1,67 @@
+//! The settings that weaken a protection of docs/SECURITY.md, or that have no effect.
+
+use super::source::Kind;
+use super::{ANY_REGISTRY, Config, ExtraConfig};
+
+/// Returns a line for the log about each.
+pub(crate) fn warnings(config: &Config, extra: &ExtraConfig) -> Vec<String> {
+    let mirrors = config.mirrors.iter().filter(|it| it.skip_verify).map(|it| it.url.origin().ascii_serialization());
+    let registries = config.registries.iter().filter(|it| it.skip_verify).map(|it| it.name.clone());
+    let sources = extra.sources.iter().filter(|it| it.skip_verify).map(|it| format!("source {}", it.name));
+    let unverified = |name| {
+        format!(
+            "certificates are NOT verified for {name} and the hosts that it redirects to; use ca_files instead of skip_verify"
+        )
+    };
+    let mut lines: Vec<String> = mirrors.chain(registries).chain(sources).map(unverified).collect();
+    let lends =
+        config.registries.iter().any(|it| it.lend.is_some()) || extra.sources.iter().any(|it| it.lend.is_some());
+    let others = [
+        (
+            config.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
+            "with the registry `*`, a caller that runs a registry can read any cached blob whose digest it knows; list the registries instead",
+        ),
+        (
+            config.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
+            "swarm.tls is off: whatever is on the path between nodes can read private blobs, and act as a member",
+        ),
+        (
+            lends && !config.listen.ip().is_loopback() && extra.proxy.username.is_none(),
+            "any machine that reaches `listen` reads with the lent account; set proxy.username and proxy.password_file",
+        ),
+        (
+            !extra.proxy.rules.is_empty() && !extra.sources.iter().any(|source| source.kind == Kind::Files),
+            "proxy rules apply only to configured hosts, and no file server is; add a [[source]] with kind = \"files\" for each",
+        ),
+    ];
+    lines.extend(others.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn each_weakening_gets_one_line() {
+        let of = |text: &str| {
+            let config = Config::parse(text, Path::new("x")).unwrap().checked().unwrap();
+            warnings(&config, &ExtraConfig::parse(text, Path::new("x")).unwrap())
+        };
+        let lent = "listen = '0.0.0.0:1'\n[[registry]]\nname = 'r'\nlend = { username = 'u', password_file = '/p' }\n";
+        for (text, expected) in [
+            ("[[registry]]\nname = 'r.example'\nskip_verify = true", "NOT verified for r.example"),
+            ("[[mirror]]\nurl = 'https://m'\nskip_verify = true", "NOT verified for https://m "),
+            ("[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'https://s'\nskip_verify = true", "for source s "),
+            ("[[registry]]\nname = '*'", "any cached blob"),
+            ("[swarm]\ntls = false", "swarm.tls"),
+            (lent, "proxy.username"),
+            ("[[proxy.rule]]\nregex = '.*'", "configured hosts"),
+        ] {
+            assert!(matches!(&of(text)[..], [line] if line.contains(expected)), "{text}: {:?}", of(text));
+        }
+        assert_eq!(of(&format!("{lent}[proxy]\nusername = 'u'\npassword_file = '/p'\n[swarm]")), [""; 0]);
+    }
+}

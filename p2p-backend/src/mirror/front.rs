@@ -1,0 +1,163 @@
+//! Takes the requests of `listen` and `pod_listen`: checks the password, applies the proxy rules, and chooses the front end.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request};
+use axum::response::{IntoResponse as _, Response};
+use axum::serve::IncomingStream;
+use base64::Engine as _;
+use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Method, StatusCode, Uri, Version};
+use nydus_registry::input;
+use url::Url;
+
+use super::PrepareError;
+use super::config::proxy::{ProxyConfig, Rule};
+use super::metrics::ResponseLabels;
+use crate::collections::Collections;
+use crate::proxy::Proxy;
+use crate::proxy::listener::StallListener;
+use crate::proxy::prefixed::Prefixed;
+use crate::sources::{Listener, Proxied, Sources};
+
+/// Sends a download through the cluster without a rule.
+const USE_P2P: &str = "x-dragonfly-use-p2p";
+
+#[derive(Debug)]
+pub(super) struct Front {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) sources: Arc<Sources>,
+    pub(super) collections: Arc<Collections>,
+    pub(super) rules: Vec<Rule>,
+    pub(super) password: Option<Password>,
+}
+
+/// Whether a connection comes from this machine.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct IsLocal(bool);
+
+impl Connected<IncomingStream<'_, StallListener>> for IsLocal {
+    fn connect_info(stream: IncomingStream<'_, StallListener>) -> Self {
+        Self(stream.io().is_local())
+    }
+}
+
+/// The hash of `USER:PASSWORD`, which compares in constant time.
+pub(super) struct Password(blake3::Hash);
+
+impl std::fmt::Debug for Password {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Password")
+    }
+}
+
+impl Password {
+    /// Blocks.
+    pub(super) fn read(config: &ProxyConfig) -> Result<Option<Self>, PrepareError> {
+        let Some((user, path)) = config.username.as_ref().zip(config.password_file.as_ref()) else { return Ok(None) };
+        let read = || {
+            let text = input::read_text(path, input::MAX_CONFIG)?;
+            let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
+            let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
+            Ok(Some(Self(blake3::hash(format!("{user}:{password}").as_bytes()))))
+        };
+        read().map_err(|source| PrepareError::Password { of: "[proxy]".into(), path: path.clone(), source })
+    }
+
+    fn accepts(&self, header: &HeaderValue) -> bool {
+        let basic = header.as_bytes().split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "));
+        let account =
+            basic.and_then(|(_, rest)| base64::engine::general_purpose::STANDARD.decode(rest.trim_ascii()).ok());
+        account.is_some_and(|account| blake3::hash(&account) == self.0)
+    }
+}
+
+impl Front {
+    pub(super) fn routes(self: &Arc<Self>, listener: Listener) -> Router {
+        let own = self.clone();
+        Router::new().fallback(move |ConnectInfo(local), request| own.answer(request, listener, local))
+    }
+
+    async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, IsLocal(is_local): IsLocal) -> Response {
+        // In HTTP/2 every request has an authority, and it names this mirror.
+        let is_tunnel = request.method() == Method::CONNECT;
+        let is_proxied = is_tunnel || (request.uri().authority().is_some() && request.version() < Version::HTTP_2);
+        let theirs = request.headers_mut().remove(PROXY_AUTHORIZATION);
+        // containerd and nydusd on this machine need none.
+        if let Some(password) = self.password.as_ref().filter(|_| is_proxied || !is_local)
+            && !theirs.is_some_and(|theirs| password.accepts(&theirs))
+        {
+            let why = "send the account of this mirror's [proxy] section as Proxy-Authorization, as in http_proxy=http://USER:PASSWORD@HOST:PORT";
+            let mut answer = self.refuse(StatusCode::PROXY_AUTHENTICATION_REQUIRED, why);
+            answer.headers_mut().insert(PROXY_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"nydus-p2p\""));
+            return answer;
+        }
+        // A startup profile is all that a caller can store.
+        if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
+            return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");
+        }
+        if is_proxied && !is_tunnel {
+            match self.apply_rules(&request, listener) {
+                Ok(Destination::File(proxied)) => return self.sources.answer(request, listener, Some(proxied)).await,
+                Ok(Destination::Uri(uri)) => *request.uri_mut() = uri,
+                Err(why) => return self.refuse(StatusCode::FORBIDDEN, &why),
+            }
+        }
+        if listener == Listener::Pods || Sources::serves(request.uri()) {
+            return self.sources.answer(request, listener, None).await;
+        }
+        if self.collections.serves(&request) {
+            return Box::pin(self.collections.clone().answer(request)).await;
+        }
+        match Prefixed::of(&self.proxy.parser, &request) {
+            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.collections)).await,
+            None => self.proxy.clone().answer(request).await,
+        }
+    }
+
+    fn apply_rules(&self, request: &Request, listener: Listener) -> Result<Destination, String> {
+        let asked = Url::parse(&request.uri().to_string()).map_err(|error| format!("the URL is malformed: {error}"))?;
+        let rule = self.rules.iter().find(|rule| rule.matches(&asked));
+        let url = rule.map_or_else(|| Some(asked.clone()), |rule| rule.rewrite(&asked));
+        let url = url.ok_or("the `redirect` of the matching rule gives no URL; correct it")?;
+        let is_for_registry = |uri: &Uri| self.proxy.parser.read(request.method(), uri, request.headers()).is_ok();
+        if let Some(uri) = url.as_str().parse().ok().filter(|uri| listener == Listener::Node && is_for_registry(uri)) {
+            return Ok(Destination::Uri(uri));
+        }
+        let is_forced =
+            request.headers().get(USE_P2P).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
+        if let Some((source, locator)) = self.sources.server_of(&url) {
+            return Ok(Destination::File(Proxied {
+                source,
+                locator,
+                query: url.query().filter(|query| !query.is_empty()).map(str::to_owned),
+                filter: rule.and_then(|rule| rule.filtered_query_params.clone()),
+                is_shared: rule.map_or(is_forced, |rule| !rule.direct),
+            }));
+        }
+        // A client with a proxy may name the mirror's own routes, and those of registries have their own refusals.
+        if Sources::serves(request.uri()) || request.uri().path().starts_with("/v2") {
+            return Ok(Destination::Uri(request.uri().clone()));
+        }
+        let origin = url.origin().ascii_serialization();
+        Err(format!(
+            "this mirror is no open proxy, and has no source for that URL: add a [[source]] with kind = \"files\" and url = \"{origin}\", \
+             or name the host in no_proxy. A source with https needs a rule with use_tls"
+        ))
+    }
+
+    fn refuse(&self, status: StatusCode, why: &str) -> Response {
+        let labels = ResponseLabels { kind: "refused", code: status.as_u16() };
+        self.proxy.driver.metrics.requests.get_or_create(&labels).inc();
+        let headers = [("x-dragonfly-error-type", "proxy"), (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff")];
+        (status, headers, format!("nydus-p2p: {why}\n")).into_response()
+    }
+}
+
+enum Destination {
+    File(Proxied),
+    /// For the front ends that read a request's own target.
+    Uri(Uri),
+}

@@ -1,0 +1,41 @@
+//! Learns the names of images from the manifests that callers read, and which of them are public.
+
+use http::HeaderMap;
+use nydus_scheduler::{Access, Authorization};
+
+use super::manifest::digest_of;
+use super::outage::ANONYMOUS_TOKEN;
+use super::request::{ParsedRequest, Target};
+use super::{Proxy, lock};
+use crate::origin::Origin;
+
+impl Proxy {
+    /// `answer` has the headers of a successful response.
+    pub(super) fn note_names(&self, parsed: &ParsedRequest, answer: &HeaderMap) {
+        let (repo, tag) = match &parsed.target {
+            Target::Tag { repo, tag } => (repo, Some(tag.as_str())),
+            Target::Manifest { repo, .. } => (repo, None),
+            _ => return,
+        };
+        let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else { return };
+        let origin = Origin::Registry { registry, repo }.to_string();
+        tag.inspect(|tag| self.driver.names.note_tag(&origin, &digest, tag));
+        let manifest = lock(&self.manifests).get(&digest);
+        manifest.and_then(|manifest| self.driver.names.note_manifest(&origin, tag, &manifest.body));
+    }
+
+    /// Marks the names as public whose content has turned out to need no credential.
+    pub(crate) fn settle_names(&self) {
+        let is_granted =
+            |access: &Access| self.driver.auth_cache(|cache, now| cache.lookup(access, now)) != Authorization::Unknown;
+        for (key, access) in self.driver.names.unsettled() {
+            // A caller without a credential may have read with the lent account.
+            let Origin::Registry { registry, .. } = Origin::parse(&access.origin) else { continue };
+            let lends =
+                self.parser.lists(registry) && self.driver.upstreams.registry_client(registry).is_some_and(|it| it.1);
+            if !lends && is_granted(&access.by(ANONYMOUS_TOKEN)) {
+                self.driver.names.publish(key);
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Joins the summaries of nodes. A name that one node knows applies to the blobs of all.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use nydus_registry::control::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
+
+use super::names::{Key, Name, Rank};
+use super::summary::Summary;
+
+const MAX_ITEMS: usize = 200;
+const MAX_TRANSFERS: usize = 500;
+const UNNAMED: &str = "(blobs without a known name)";
+
+#[derive(Debug)]
+pub(super) struct Reported {
+    /// As the member list has it.
+    pub(super) node: Node,
+    pub(super) summary: Summary,
+}
+
+fn sum(values: impl Iterator<Item = u64>) -> u64 {
+    values.fold(0, u64::saturating_add)
+}
+
+pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
+    let names = merge(all);
+    let shown = |name: &Name| (name.is_public || shows_private).then(|| name.text.clone());
+    let mut by_blob = HashMap::<Key, Vec<usize>>::new();
+    for (at, name) in names.iter().enumerate() {
+        name.blobs.keys().for_each(|blob| by_blob.entry(*blob).or_default().push(at));
+    }
+    let mut items: Vec<Item> =
+        names.iter().map(|name| Item { name: shown(name), size: name.size(), held: Vec::new() }).collect();
+    let (mut transfers, mut problems) = (Vec::new(), Vec::new());
+    for (node, Reported { summary, .. }) in all.iter().enumerate() {
+        let mut held = BTreeMap::<usize, u64>::new();
+        for (blob, bytes) in &summary.held {
+            for at in by_blob.get(blob).into_iter().flatten() {
+                let sum = held.entry(*at).or_default();
+                *sum = sum.saturating_add(names[*at].blobs[blob].min(*bytes));
+            }
+        }
+        held.iter().filter(|(_, bytes)| **bytes > 0).for_each(|(at, bytes)| items[*at].held.push((node, *bytes)));
+        let mut running = BTreeMap::<Option<usize>, Transfer>::new();
+        for fetching in &summary.fetching {
+            // Of the images that share a layer, one that this node has been asked for.
+            let is_own = |at: &&usize| summary.names.iter().any(|own| own.key == names[**at].key);
+            let at = by_blob.get(&fetching.blob).and_then(|all| all.iter().find(is_own).or(all.first())).copied();
+            let transfer = running.entry(at).or_insert_with(|| Transfer {
+                node,
+                name: at.map_or_else(|| Some(UNNAMED.into()), |at| items[at].name.clone()),
+                size: at.map_or(0, |at| items[at].size),
+                held: at.and_then(|at| held.get(&at).copied()).unwrap_or(0),
+                is_prefetch: true,
+                reads_origin: false,
+            });
+            transfer.is_prefetch &= fetching.is_prefetch;
+            transfer.reads_origin |= fetching.reads_origin;
+        }
+        transfers.extend(running.into_values());
+        problems.extend(summary.problems.iter().map(|text| Problem { node, text: text.clone() }));
+    }
+    items.retain(|item| !item.held.is_empty());
+    items.sort_by_cached_key(|item| (std::cmp::Reverse(item.size), item.name.clone()));
+    let more_items = items.len().saturating_sub(MAX_ITEMS);
+    items.truncate(MAX_ITEMS);
+    transfers.truncate(MAX_TRANSFERS);
+    let total = |of: fn(&Traffic) -> u64| sum(all.iter().map(|one| of(&one.summary.traffic)));
+    let traffic = Traffic {
+        served: total(|it| it.served),
+        cache: total(|it| it.cache),
+        peers: total(|it| it.peers),
+        origin: total(|it| it.origin),
+        sent: total(|it| it.sent),
+    };
+    let saved = traffic.served.saturating_sub(traffic.origin);
+    Cluster { nodes: nodes(all), traffic, saved, items, more_items, transfers, problems, ..Cluster::default() }
+}
+
+fn nodes(all: &[Reported]) -> Vec<Node> {
+    let describe = |Reported { node, summary }: &Reported| {
+        let is_unique = all.iter().filter(|other| other.summary.name == summary.name).count() == 1;
+        let name = if is_unique && !summary.name.is_empty() { &summary.name } else { &node.address };
+        let Summary { traffic, stored, room, .. } = *summary;
+        Node { name: name.clone(), traffic, stored, room, ..node.clone() }
+    };
+    all.iter().map(describe).collect()
+}
+
+/// Returns each name once. A repository keeps only the blobs that no image has, and the last name has all the rest.
+fn merge(all: &[Reported]) -> Vec<Name> {
+    let mut merged = BTreeMap::<Key, Name>::new();
+    for name in all.iter().flat_map(|one| &one.summary.names) {
+        let known = merged.entry(name.key).or_insert_with(|| name.clone());
+        if name.rank > known.rank {
+            (known.text, known.rank) = (name.text.clone(), name.rank);
+        }
+        known.is_public |= name.is_public;
+        known.blobs.extend(&name.blobs);
+    }
+    let (mut repositories, mut names): (Vec<Name>, Vec<Name>) =
+        merged.into_values().partition(|name| name.rank == Rank::Repository);
+    let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
+    repositories.iter_mut().for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
+    // What is left of most is a configuration, which is no layer.
+    names.extend(repositories.into_iter().filter(|name| name.size() >= super::names::MIN_SIZE));
+    let mut rest = Name::default();
+    (rest.text, rest.is_public) = (UNNAMED.into(), true);
+    for (blob, bytes) in all.iter().flat_map(|one| &one.summary.held).filter(|(blob, _)| !named.contains(blob)) {
+        let size = rest.blobs.entry(*blob).or_default();
+        *size = (*size).max(*bytes);
+    }
+    names.extend(Some(rest).filter(|rest| rest.size() >= super::names::MIN_SIZE));
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn reported(summary: &Value) -> Reported {
+        Reported { node: Node::default(), summary: Summary::decode(summary.to_string().as_bytes()).unwrap() }
+    }
+
+    #[test]
+    fn names_of_one_node_apply_to_all() {
+        const MIB: u64 = 1 << 20;
+        let image = json!({"key": 1, "text": "r/app:1", "rank": "Full", "blobs": {"1": 4 * MIB, "2": 2 * MIB}});
+        let repository = json!({"key": 2, "text": "r/app", "is_public": true, "blobs": {"1": 4 * MIB, "3": 3 * MIB}});
+        let all = [
+            json!({"names": [image], "held": {"1": 4 * MIB, "2": 2 * MIB}, "traffic": {"served": 9, "origin": 6}}),
+            json!({"names": [repository], "held": {"1": MIB, "3": MIB, "4": MIB}, "traffic": {"served": 5},
+                   "fetching": [{"blob": 1, "is_prefetch": true, "reads_origin": false}]}),
+        ]
+        .map(|summary| reported(&summary));
+        let item = |name: &str, size, held: &[_]| Item { name: Some(name.into()), size: size * MIB, held: held.into() };
+        let (full, public) = (join(&all, true), join(&all, false));
+        let rest = [item("r/app", 3, &[(1, MIB)]), item(UNNAMED, 1, &[(1, MIB)])];
+        assert_eq!(full.items, [&[item("r/app:1", 6, &[(0, 6 * MIB), (1, MIB)])][..], &rest].concat());
+        assert_eq!((full.saved, full.transfers[0].name.as_deref(), full.transfers[0].held), (8, Some("r/app:1"), MIB));
+        assert!(!serde_json::to_string(&public).unwrap().contains("app:1") && public.items[1..] == rest);
+    }
+}

@@ -1,0 +1,261 @@
+//! Which image, model or file a blob belongs to, as far as this node's callers have shown. Nothing but the operator's view rests on it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex};
+
+use nydus_rafs::{Algorithm, Digest};
+use nydus_scheduler::{Access, Object};
+use serde::{Deserialize, Serialize};
+
+use crate::cache::document::{Document, seconds_since_1970};
+use crate::cache::lock;
+use crate::transfer::Driver;
+
+pub(super) const MAX_NAMES: usize = 1024;
+/// In all names together.
+pub(super) const MAX_BLOBS: usize = 24_576;
+/// Characters of a name.
+pub(super) const MAX_TEXT: usize = 200;
+/// A name of so many bytes outlasts smaller ones by so many seconds.
+const LARGE: (u64, u64) = (64 << 20, 86_400);
+/// For so many seconds after a use, a repository may turn out to be public.
+const SETTLING: u64 = 120;
+/// A larger manifest names nothing.
+const MAX_MANIFEST: usize = 1 << 20;
+
+/// Smaller files, and what is left of a repository, have no name of their own.
+pub(crate) const MIN_SIZE: u64 = 1 << 20;
+
+/// Stands for a blob or a name between nodes.
+pub(crate) type Key = u64;
+
+pub(crate) fn key(parts: &[&[u8]]) -> Key {
+    let hash = parts.iter().fold(blake3::Hasher::new(), |mut hash, part| {
+        hash.update(part);
+        hash
+    });
+    Key::from_le_bytes(std::array::from_fn({
+        let hash = hash.finalize();
+        move |at| hash.as_bytes()[at]
+    }))
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Name {
+    pub(super) key: Key,
+    pub(super) text: String,
+    pub(super) rank: Rank,
+    pub(super) is_public: bool,
+    /// With their sizes.
+    pub(super) blobs: BTreeMap<Key, u64>,
+    /// Seconds since 1970.
+    used: u64,
+    /// If it may be made without a credential, the name is public.
+    #[serde(skip)]
+    witness: Option<Access>,
+}
+
+/// How well a text names its blobs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Rank {
+    /// It stands only for the blobs that have no other name.
+    #[default]
+    Repository,
+    Digest,
+    Full,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Names(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    names: HashMap<Key, Name>,
+    blobs: usize,
+    /// The tags that have led to indexes and manifests.
+    tags: HashMap<Key, String>,
+    is_changed: bool,
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    #[serde(default)]
+    manifests: Vec<Descriptor>,
+    #[serde(default)]
+    layers: Vec<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    digest: String,
+    size: u64,
+}
+
+impl Descriptor {
+    fn digest(&self) -> Option<Digest> {
+        self.digest.strip_prefix("sha256:")?.parse().ok()
+    }
+}
+
+/// Shortens a text in its middle: the ends of a URL say most.
+pub(super) fn shortened(text: &str) -> String {
+    match text.chars().count().checked_sub(MAX_TEXT) {
+        None | Some(0) => text.to_owned(),
+        Some(excess) => {
+            let end = text.chars().skip(MAX_TEXT / 2 + excess + 1);
+            text.chars().take(MAX_TEXT / 2).chain(['…']).chain(end).collect()
+        }
+    }
+}
+
+impl Name {
+    pub(super) fn size(&self) -> u64 {
+        self.blobs.values().fold(0, |sum, size| sum.saturating_add(*size))
+    }
+}
+
+impl Table {
+    fn note(&mut self, key: Key, rank: Rank, text: &str, blobs: impl IntoIterator<Item = (Digest, u64)>) -> &mut Name {
+        let name = self.names.entry(key).or_insert_with(|| Name { key, ..Name::default() });
+        if name.text.is_empty() || (rank == Rank::Full && name.text != text && name.text != shortened(text)) {
+            (name.text, name.rank, self.is_changed) = (shortened(text), rank, true);
+        }
+        name.used = seconds_since_1970();
+        for (digest, size) in blobs {
+            if name.blobs.len() < MAX_BLOBS / 2 && name.blobs.insert(self::key(&[&digest.0]), size).is_none() {
+                (self.blobs, self.is_changed) = (self.blobs + 1, true);
+            }
+        }
+        while self.names.len() > MAX_NAMES || self.blobs > MAX_BLOBS {
+            let worth = |name: &&Name| name.used.saturating_add(if name.size() >= LARGE.0 { LARGE.1 } else { 0 });
+            let Some(least) = self.names.values().filter(|name| name.key != key).min_by_key(worth) else { break };
+            self.blobs -= self.names.remove(&least.key.clone()).map_or(0, |name| name.blobs.len());
+        }
+        self.names.get_mut(&key).expect("it was kept")
+    }
+
+    fn note_tag(&mut self, origin: &str, digest: &Digest, tag: &str) {
+        if self.tags.len() >= 4 * MAX_NAMES {
+            self.tags.clear();
+        }
+        self.tags.insert(key(&[origin.as_bytes(), &digest.0]), tag.to_owned());
+    }
+}
+
+impl Names {
+    /// A caller reads a blob of a repository.
+    pub(crate) fn note_blob(&self, access: &Access, size: u64) {
+        let (mut table, origin) = (lock(&self.0), &*access.origin);
+        table.note(key(&[origin.as_bytes()]), Rank::Repository, origin, [(access.object.0, size)]).witness =
+            Some(access.by(None));
+    }
+
+    /// A caller reads a file of a source. Without `is_whole`, other files have that name too.
+    pub(crate) fn note_file(&self, (text, is_whole): (String, bool), object: Object, size: u64, is_public: bool) {
+        let (mut table, version) = (lock(&self.0), if is_whole { &object.0.0[..] } else { &[] });
+        let name = table.note(key(&[text.as_bytes(), version]), Rank::Full, &text, [(object.0, size)]);
+        let is_news = is_public && !name.is_public;
+        name.is_public |= is_public;
+        table.is_changed |= is_news;
+    }
+
+    pub(crate) fn note_tag(&self, origin: &str, digest: &Digest, tag: &str) {
+        lock(&self.0).note_tag(origin, digest, tag);
+    }
+
+    /// A caller reads an index or a manifest. Returns the key of the image.
+    pub(crate) fn note_manifest(&self, origin: &str, tag: Option<&str>, bytes: &[u8]) -> Option<Key> {
+        let manifest: Manifest = serde_json::from_slice(Some(bytes).filter(|it| it.len() <= MAX_MANIFEST)?).ok()?;
+        let (digest, mut table) = (Algorithm::Sha256.digest(bytes), lock(&self.0));
+        let key = key(&[origin.as_bytes(), &digest.0]);
+        let tag = tag.map(str::to_owned).or_else(|| table.tags.get(&key).cloned());
+        if let Some(tag) = &tag {
+            let children = manifest.manifests.iter().filter_map(Descriptor::digest);
+            children.take(MAX_NAMES).for_each(|child| table.note_tag(origin, &child, tag));
+        }
+        let (rank, text) = match tag {
+            _ if manifest.layers.is_empty() => return None,
+            Some(tag) => (Rank::Full, format!("{origin}:{tag}")),
+            None => (Rank::Digest, format!("{origin}@sha256:{}", &digest.to_string()[..12])),
+        };
+        let layers = manifest.layers.iter().filter_map(|layer| Some((layer.digest()?, layer.size)));
+        table.note(key, rank, &text, layers).witness =
+            Some(Access { caller: None, object: Object(digest), origin: origin.into() });
+        Some(key)
+    }
+
+    pub(crate) fn publish(&self, key: Key) {
+        let mut table = lock(&self.0);
+        let was_public = table.names.get_mut(&key).map(|name| std::mem::replace(&mut name.is_public, true));
+        table.is_changed |= was_public == Some(false);
+    }
+
+    /// Returns the recently used names that are not known to be public, each with the access that would show it.
+    pub(crate) fn unsettled(&self) -> Vec<(Key, Access)> {
+        let (table, since) = (lock(&self.0), seconds_since_1970().saturating_sub(SETTLING));
+        let recent = table.names.values().filter(|name| !name.is_public && name.used >= since);
+        recent.filter_map(|name| Some((name.key, name.witness.clone()?))).collect()
+    }
+
+    pub(super) fn all(&self) -> Vec<Name> {
+        lock(&self.0).names.values().cloned().collect()
+    }
+}
+
+fn document_key() -> Digest {
+    Digest(blake3::derive_key("shoal documents: the names of blobs, version 1", &[]))
+}
+
+impl Driver {
+    pub(super) async fn load_names(self: &Arc<Self>) {
+        let saved = self.document(document_key()).await.unwrap_or_default();
+        let (names, mut table): (Vec<Name>, _) =
+            (serde_json::from_slice(&saved.body).unwrap_or_default(), lock(&self.names.0));
+        table.names = names.into_iter().map(|name| (name.key, name)).collect();
+        table.blobs = table.names.values().map(|name| name.blobs.len()).sum();
+    }
+
+    /// Keeps them as a private document, if they have changed.
+    pub(crate) async fn save_names(self: &Arc<Self>) {
+        if std::mem::take(&mut lock(&self.names.0).is_changed) {
+            let body = serde_json::to_vec(&self.names.all()).expect("strings and numbers can be encoded").into();
+            self.keep_document(document_key(), &Document { body, ..Document::default() }, None).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn descriptor(bytes: &str) -> serde_json::Value {
+        json!({"digest": format!("sha256:{}", Algorithm::Sha256.digest(bytes.as_bytes())), "size": bytes.len()})
+    }
+
+    #[test]
+    fn tag_names_the_manifests_of_its_index() {
+        let manifest = json!({"layers": [descriptor("one"), descriptor("three")]}).to_string();
+        let (index, names) = (json!({"manifests": [descriptor(&manifest)]}).to_string(), Names::default());
+        let listed = || names.all().iter().map(|name| (name.text.clone(), name.size())).collect::<Vec<_>>();
+        names.note_manifest("r/app", None, manifest.as_bytes());
+        assert!(listed()[0].0.starts_with("r/app@sha256:"));
+        names.note_tag("r/app", &Algorithm::Sha256.digest(index.as_bytes()), "1");
+        for text in [&index, &manifest] {
+            names.note_manifest("r/app", None, text.as_bytes());
+        }
+        assert_eq!(listed(), [("r/app:1".to_owned(), 8)]);
+    }
+
+    #[test]
+    fn many_small_names_spare_a_large_one() {
+        let (names, object) = (Names::default(), |number: usize| Object::unchecked(&number.to_le_bytes()));
+        names.note_file(("large".into(), true), object(0), LARGE.0, true);
+        (1..MAX_NAMES + 50).for_each(|at| names.note_file(("é".repeat(at), true), object(at), 1, true));
+        let all = names.all();
+        assert!(all.len() == MAX_NAMES && all.iter().any(|name| name.text == "large"));
+        assert!(all.iter().all(|name| name.text.chars().count() <= MAX_TEXT));
+    }
+}

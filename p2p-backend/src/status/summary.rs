@@ -1,0 +1,123 @@
+//! What a node says of itself.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use nydus_registry::control::status::Traffic;
+use serde::{Deserialize, Serialize};
+
+use super::names::{Key, MAX_BLOBS, MAX_NAMES, Name, key, shortened};
+use super::{RECENT, Status, host_name};
+use crate::cache::lock;
+use crate::mirror::metrics::{Metrics, SourceLabel};
+
+/// Of an encoded one.
+pub(super) const MAX_BYTES: usize = 3 << 20;
+const MAX_PROBLEMS: usize = 8;
+const MAX_TRANSFERS: usize = 64;
+
+/// JSON, so that releases can add to it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Summary {
+    pub(super) name: String,
+    pub(super) traffic: Traffic,
+    pub(super) stored: u64,
+    pub(super) room: u64,
+    pub(super) problems: Vec<String>,
+    pub(super) names: Vec<Name>,
+    /// The cached bytes of its largest blobs.
+    pub(super) held: HashMap<Key, u64>,
+    pub(super) fetching: Vec<Fetching>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Fetching {
+    pub(super) blob: Key,
+    pub(super) is_prefetch: bool,
+    pub(super) reads_origin: bool,
+}
+
+impl Summary {
+    /// Cuts a peer's to the limits.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut summary: Self = serde_json::from_slice(bytes).ok()?;
+        summary.problems.truncate(MAX_PROBLEMS);
+        summary.fetching.truncate(MAX_TRANSFERS);
+        summary.names.truncate(MAX_NAMES);
+        summary.problems.iter_mut().for_each(|text| *text = text.chars().take(1000).collect());
+        let texts = summary.names.iter_mut().map(|name| &mut name.text);
+        texts.chain([&mut summary.name]).for_each(|text| *text = shortened(text));
+        let named: usize = summary.names.iter().map(|name| name.blobs.len()).sum();
+        (named.max(summary.held.len()) <= MAX_BLOBS).then_some(summary)
+    }
+}
+
+type Symptom = (fn(&Metrics) -> u64, &'static str);
+/// Counters that stay still on a healthy node.
+const SYMPTOMS: [Symptom; 4] = [
+    (|all| all.quarantines.get(), "has quarantined a peer for wrong data; its log names that peer"),
+    (|all| all.digest_mismatches.get(), "has dropped a blob that did not match its digest; its log names the sources"),
+    (|all| all.uncached.get(), "could not cache what it served; check its quota, free space and disk"),
+    (|all| all.bypasses.get(), "is bypassed by callers that have no credential for it; see TROUBLESHOOTING.md"),
+];
+
+/// The last value of each, and when it has last risen.
+#[derive(Debug, Default)]
+pub(super) struct Symptoms([(u64, Option<Instant>); SYMPTOMS.len()]);
+
+impl Symptoms {
+    /// Returns those that have recently risen.
+    pub(super) fn observe(&mut self, metrics: &Metrics) -> Vec<String> {
+        let recent = SYMPTOMS.iter().zip(&mut self.0).filter_map(|((count, text), (last, risen))| {
+            if std::mem::replace(last, count(metrics)) < *last {
+                *risen = Some(Instant::now());
+            }
+            risen.filter(|risen| risen.elapsed() < RECENT).map(|_| (*text).to_owned())
+        });
+        recent.collect()
+    }
+}
+
+impl Status {
+    pub(super) async fn summary(self: &Arc<Self>) -> Summary {
+        let own = self.clone();
+        self.proxy.driver.blocking(move || own.sum_up()).await
+    }
+
+    /// Blocks: it visits every cached blob.
+    fn sum_up(&self) -> Summary {
+        let (driver, metrics) = (&self.proxy.driver, &self.proxy.driver.metrics);
+        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
+        let traffic = Traffic {
+            served: metrics.served.get(),
+            cache: bytes("cache"),
+            peers: bytes("peer"),
+            origin: bytes("registry") + bytes("mirror"),
+            sent: metrics.to_peers.get(),
+        };
+        let mut problems = driver.status().map(|diagnosis| diagnosis.problems).unwrap_or_default();
+        problems.extend(lock(&self.symptoms).observe(metrics));
+        problems.extend(driver.upstreams.problems());
+        let mut blobs = driver.store.list();
+        blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
+        let fetching =
+            driver.fetching().into_iter().take(MAX_TRANSFERS).map(|(digest, (is_prefetch, reads_origin))| Fetching {
+                blob: key(&[&digest.0]),
+                is_prefetch,
+                reads_origin,
+            });
+        self.proxy.settle_names();
+        Summary {
+            name: host_name(),
+            traffic,
+            stored: driver.store.cached(),
+            room: driver.store.room(),
+            problems,
+            names: driver.names.all(),
+            held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
+            fetching: fetching.collect(),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Fetches pieces into the cache, without a caller that reads them.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use nydus_rafs::Digest;
+use nydus_scheduler::MAX_READ_PIECES;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::protocol::Urgency;
+use tokio::sync::Semaphore;
+
+use super::Driver;
+use super::context::FetchContext;
+use super::upstream::UpstreamError;
+use crate::cache::inflight::{End, Step};
+use crate::cache::lock;
+use crate::cache::pieces::PieceLookup;
+use crate::cache::store::Pin;
+
+/// The blobs that are being fetched whole in the background, two at a time.
+#[derive(Debug)]
+pub(super) struct Fills {
+    blobs: Mutex<HashSet<Digest>>,
+    turns: Semaphore,
+}
+
+impl Default for Fills {
+    fn default() -> Self {
+        Self { blobs: Mutex::default(), turns: Semaphore::new(2) }
+    }
+}
+
+impl Driver {
+    /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.
+    pub(super) fn fill_later(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
+        if !context.hops.is_empty() || !lock(&self.fills.blobs).insert(pin.digest()) {
+            return;
+        }
+        let (own, pin) = (self.clone(), pin.clone());
+        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() });
+        self.spawn(async move {
+            if let Ok(_turn) = own.fills.turns.acquire().await {
+                let has_room = || !own.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
+                if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), has_room).await {
+                    tracing::debug!(path = context.path, ?error, "prefetch of a blob ended early");
+                }
+            }
+            lock(&own.fills.blobs).remove(&pin.digest());
+        });
+    }
+
+    /// Fetches those of `pieces` that are missing, while their blob fits and `may_go_on`. Fails without a cause if one is not cached.
+    /// `context` has no hops.
+    pub(crate) async fn fill_range(
+        self: &Arc<Self>,
+        pin: &Pin,
+        context: &Arc<FetchContext>,
+        Range { start: mut piece, end }: Range<u64>,
+        may_go_on: impl Fn() -> bool,
+    ) -> Result<(), Option<Arc<UpstreamError>>> {
+        while piece < end {
+            let held = match pin.look(piece) {
+                PieceLookup::Ready => {
+                    piece += 1;
+                    continue;
+                }
+                _ if !(self.store.fits(pin.size()) && may_go_on()) => return Err(None),
+                PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
+                PieceLookup::Absent => {
+                    self.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
+                }
+            };
+            for (number, mut subscription) in held {
+                match subscription.finished().await {
+                    Step::End(End::Unstored) => return Err(None),
+                    Step::End(End::Failed(error)) => return Err(Some(error)),
+                    // It may be evicted again at once.
+                    Step::End(End::Stored) if number == piece => piece += 1,
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+}

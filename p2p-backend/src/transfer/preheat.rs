@@ -1,0 +1,180 @@
+//! A node's part in a preheat: it fetches the pieces that another member names.
+//!
+//! Each order is answered when it is done, so nothing outlasts the member's interest. The pieces are wanted without a credential, and
+//! no grant is recorded: a caller of this node is checked as if they were not here.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_registry::space::Size;
+use nydus_scheduler::grid::{MAX_PIECES, PIECE};
+use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::wire::MAX_ORIGIN;
+use nydus_scheduler::{Access, Object, Peer};
+use serde::{Deserialize, Serialize};
+
+use super::Driver;
+use super::context::FetchContext;
+use crate::origin::Origin;
+use crate::status::host_name;
+
+/// Of one order: its blobs, and the bytes that it has fetched.
+pub(crate) const MAX_PARTS: usize = 64;
+pub(crate) const MAX_BYTES: u64 = 8 * PIECE;
+/// Parts that are fetched at once.
+const CONCURRENCY: usize = 8;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Order {
+    /// Bytes of the whole preheat, for which the cache must have room.
+    pub(crate) total: u64,
+    pub(crate) parts: Vec<Part>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Part {
+    pub(crate) digest: [u8; 32],
+    pub(crate) size: u64,
+    pub(crate) origin: String,
+    /// None: confirm that all of the blob is cached, and matches its hash.
+    pub(crate) pieces: Option<Range<u64>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    pub(crate) name: String,
+    pub(crate) failure: Option<String>,
+}
+
+impl Part {
+    pub(crate) fn object(&self) -> Object {
+        Object(nydus_rafs::Digest(self.digest))
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.pieces.as_ref().map_or(0, |pieces| self.size.min(pieces.end * PIECE) - pieces.start * PIECE)
+    }
+}
+
+impl Order {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let order: Self = serde_json::from_slice(bytes).ok()?;
+        let is_valid = |part: &Part| {
+            (1..=u64::from(MAX_PIECES) * PIECE).contains(&part.size)
+                && part.origin.len() <= MAX_ORIGIN
+                && part.pieces.as_ref().is_none_or(|it| it.start < it.end && it.end <= part.size.div_ceil(PIECE))
+        };
+        let is_valid = order.parts.len() <= MAX_PARTS && order.parts.iter().all(is_valid);
+        (is_valid && order.bytes() <= MAX_BYTES).then_some(order)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.parts.iter().map(Part::bytes).sum()
+    }
+}
+
+impl Driver {
+    pub(super) async fn answer_order(self: Arc<Self>, from: Peer, body: &[u8]) -> Option<Bytes> {
+        let outcome = match Order::decode(body) {
+            Some(order) => self.carry_out(order, |part| self.clone().accept(from, part)).await,
+            None => Err("it does not understand the request; check that both run the same release".into()),
+        };
+        serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
+    }
+
+    /// The size stays the member's claim until the origin or the blob's hash confirms it.
+    async fn accept(self: Arc<Self>, from: Peer, part: Part) -> Result<FetchContext, String> {
+        let access = Access { caller: None, object: part.object(), origin: part.origin.as_str().into() };
+        let context = FetchContext::new(access).ok_or("the origin of a blob is malformed")?;
+        self.wake(context.digest()).await;
+        let cached = self.store.held(&context.digest()).map(|pin| pin.size());
+        let state = &mut *self.state();
+        let commands = state.scheduler.claim_size(self.now(), from, part.object(), cached.unwrap_or(part.size));
+        commands.into_iter().for_each(|command| self.execute(state, command));
+        self.feed_all(state, []);
+        if cached.or(state.scheduler.known_size(&part.object())) != Some(part.size) {
+            return Err(format!("it knows sha256:{} with another size", context.digest()));
+        }
+        if let Origin::Registry { .. } = Origin::parse(&part.origin) {
+            self.names.note_blob(&context.access, part.size);
+        }
+        Ok(context)
+    }
+
+    /// `admit` gives the context in which a part is read.
+    pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
+        self: &Arc<Self>,
+        Order { total, parts }: Order,
+        admit: impl Fn(Part) -> F,
+    ) -> Result<(), String> {
+        if !self.store.fits(total) {
+            let (total, room) = (Size(total), Size(self.store.room()));
+            return Err(format!("no room for {total} in a cache of {room}; raise `quota`, or free space on its disk"));
+        }
+        let take = |part: Part| {
+            let (own, context) = (self.clone(), part.pieces.is_some().then(|| admit(part.clone())));
+            async move {
+                match context {
+                    Some(context) => own.take(&part, context.await?).await,
+                    None => own.confirm(&part).await,
+                }
+            }
+        };
+        futures::stream::iter(parts).map(take).buffer_unordered(CONCURRENCY).try_collect().await
+    }
+
+    async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
+        // As for nydusd, attested pieces suffice: the hash of the whole follows.
+        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
+        let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
+        let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
+        // What is cached already must not make room for the rest.
+        pieces.clone().for_each(|piece| pin.touch(piece));
+        match tokio::time::timeout(limit * 2, self.fill_range(&pin, &context, pieces, || true)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(Some(error))) => Err(error.to_string()),
+            Ok(Err(None)) => Err("a piece could not be cached; check its quota, free space and disk".into()),
+            Err(_) => Err(format!("no source has sent {} within {:?}", Size(part.bytes()), limit * 2)),
+        }
+    }
+
+    async fn confirm(self: &Arc<Self>, part: &Part) -> Result<(), String> {
+        let digest = part.object().0;
+        self.wake(digest).await;
+        match self.store.held(&digest) {
+            Some(pin) if self.is_whole(&pin).await => Ok(()),
+            _ => Err(format!(
+                "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn orders_are_bounded() {
+        let bytes = |size: u64, [start, end]: [u64; 2], parts| {
+            let part =
+                json!({"digest": vec![0; 32], "size": size, "origin": "r/a", "pieces": {"start": start, "end": end}});
+            Order::decode(json!({"total": 1, "parts": vec![part; parts]}).to_string().as_bytes()).map(|it| it.bytes())
+        };
+        assert_eq!(bytes(PIECE + 5, [1, 2], 2), Some(10));
+        for (size, pieces, parts) in [
+            (0, [0, 1], 1),
+            (u64::MAX, [0, 1], 1),
+            (5, [1, 0], 1),
+            (5, [0, u64::MAX], 1),
+            (9 * PIECE, [0, 9], 1),
+            (5, [0, 1], MAX_PARTS + 1),
+        ] {
+            assert_eq!(bytes(size, pieces, parts), None, "{size} {pieces:?} {parts}");
+        }
+    }
+}

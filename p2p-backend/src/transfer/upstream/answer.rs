@@ -1,0 +1,70 @@
+//! The response of an upstream.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use http::{HeaderMap, StatusCode};
+use nydus_registry::http::Body;
+use nydus_registry::registry::head::{length, no_blob};
+use nydus_scheduler::port::Upstream;
+
+use super::spool::Spool;
+use super::stream::Part;
+use super::{Call, UpstreamError};
+
+/// A successful answer; [`Upstreams::next`](super::Upstreams::next) gives its body.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(super) via: Upstream,
+    pub(super) registry: String,
+    pub(super) path: String,
+    pub(super) body: Source,
+}
+
+/// The source of a response's bytes.
+#[derive(Debug)]
+pub(super) enum Source {
+    /// Streamed from the upstream.
+    Wire(Body),
+    /// From the spool, if the upstream ignored the range.
+    Spooled { whole: Arc<Spool>, left: Range<u64> },
+    /// The same without room for a spool.
+    Streamed(Box<Part>),
+}
+
+impl Answer {
+    /// Whether the response has more than the requested `range`.
+    pub(crate) fn ignores_range(&self, range: &Range<u64>) -> bool {
+        self.status == StatusCode::OK
+            && no_blob(&self.headers).is_none()
+            && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
+    }
+
+    /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
+    pub(crate) fn brings_all(&self) -> bool {
+        match &self.body {
+            Source::Wire(_) => false,
+            Source::Spooled { whole, .. } => whole.take(),
+            Source::Streamed(part) => part.is_first,
+        }
+    }
+}
+
+/// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
+pub(super) fn partial(size: u64, left: Range<u64>, body: Source, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+    if left.is_empty() {
+        let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
+        return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
+    }
+    let mut headers = HeaderMap::new();
+    headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
+    if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
+        headers.insert(CONTENT_RANGE, value);
+    }
+    let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+    Ok(Answer { status: StatusCode::PARTIAL_CONTENT, headers, via: Upstream::Registry, registry, path, body })
+}

@@ -1,0 +1,73 @@
+//! Checks of docs/SECURITY.md that no feature's tests cover.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use nydus_test_support::needs;
+
+use crate::child;
+use crate::node::{Node, ask};
+use crate::registry::blob;
+use crate::server::{Reply, Server, digest, sample};
+
+#[test]
+fn tcp_changes_no_state() {
+    let node = Node::start("registry.invalid", 7, &[]);
+    let forget = format!("/swarm/forget/{}", digest(&sample(1)));
+    for address in [&node.listen, &node.metrics] {
+        for path in ["/preheat", "/cache/prune", "/cache/pin", "/puts", "/store/blobs", "/", "/status.json", &forget] {
+            for method in ["POST", "PUT", "DELETE"] {
+                let (status, _) = ask(address, method, path, "Content-Length: 0\r\n").unwrap();
+                assert!([404, 405].contains(&status), "{method} {address}{path}: {status}");
+            }
+        }
+        assert_eq!(ask(address, "GET", "/status", "").unwrap().0, 404, "the status with private names");
+    }
+    let socket = node.dir.path().join("data/control.sock");
+    assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn weak_settings_are_logged() {
+    let mut node = Node::prepare("registry.invalid", 7, &[], "[[registry]]\nname = 'lax.invalid'\nskip_verify = true");
+    let data = node.dir.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o777)).unwrap();
+    node.run();
+    node.wait_for_log(&["WARN", "NOT verified for lax.invalid"]);
+    node.wait_for_log(&["WARN", "writable by its group or by others"]);
+    node.wait_for_members(1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redirects_never_reach_loopback() {
+    /// Reserved for documentation.
+    const OUTSIDE: &str = "203.0.113.7";
+    if !child::is_child() {
+        let hosts = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&hosts, "127.0.0.1 localhost inner.test\n").unwrap();
+        return match child::run_in_network("security::redirects_never_reach_loopback", hosts.path(), OUTSIDE).await {
+            Some(output) => child::succeeded(&output),
+            None => needs::skip("a network namespace"),
+        };
+    }
+    let target = Server::start_at("0.0.0.0:81".parse().unwrap(), |seen| Reply::ranged(seen, &sample(100))).await;
+    let places = ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]", "inner.test", OUTSIDE];
+    let _origin = Server::start_at(format!("{OUTSIDE}:80").parse().unwrap(), move |seen| {
+        let place = places[seen.path().split('/').find_map(|part| part.parse::<usize>().ok()).unwrap()];
+        Reply::new(307).header("Location", format!("http://{place}:81/blob"))
+    })
+    .await;
+    let node =
+        Node::start_with(OUTSIDE, 7, &[], &format!("[[source]]\nname = 's'\nkind = 'files'\nurl = 'http://{OUTSIDE}'"));
+    for (index, place) in places.iter().enumerate() {
+        for path in [format!("/files/s/{index}"), blob(&index.to_string(), &sample(100))] {
+            let (status, body) = node.get(&path);
+            let said = String::from_utf8_lossy(&body);
+            assert!(
+                if *place == OUTSIDE { status == 200 } else { status >= 500 && said.contains("loopback") },
+                "{place}: {said}"
+            );
+        }
+        assert_eq!(target.seen().is_empty(), index < 4, "{place}");
+    }
+}
