@@ -23,3 +23,36 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The mirror on {{ $labels.instance }} has received corrupt data"
+      - alert: ShoalMirrorDown
+        # Whatever its job is called: a target that was a mirror within the hour, and fails its scrapes.
+        expr: up == 0 and on (job, instance) last_over_time(nydus_p2p_swarm_members[1h])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror on {{ $labels.instance }} is down, so its node reads from the registries"
+      - alert: ShoalUpstreamFails
+        # Not by upstream_errors, which also counts the challenge that begins each pull with a token.
+        expr: >-
+          sum without (kind, code) (rate(nydus_p2p_requests_total{code=~"429|50[234]"}[5m]))
+          > 0.25 * sum without (kind, code) (rate(nydus_p2p_requests_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror on {{ $labels.instance }} fails over a quarter of its requests; its status page names the upstream"
+      - alert: ShoalCacheFails
+        expr: increase(nydus_p2p_uncached_pieces_total[10m]) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror on {{ $labels.instance }} cannot cache what it serves; check its quota and disk"
+      - alert: ShoalCacheTooSmall
+        expr: increase(nydus_p2p_refetched_bytes_total[1h]) > 2^30 or increase(nydusd_cache_refetched_bytes_total[1h]) > 2^30
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "A cache on {{ $labels.instance }} keeps fetching what it has evicted; give it more room"
+      - alert: ShoalAvoidableEgress
+        expr: sum without (cause) (increase(nydus_p2p_registry_pieces_total{cause=~"takeover|fallback"}[30m])) > 256
+        labels: {severity: info}
+        annotations:
+          summary: "The mirror on {{ $labels.instance }} reads the registry because peers do not deliver; check the network between the nodes"

@@ -36,6 +36,20 @@ trustPeerSums: false
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.
 lazyPlainImages: false
 
+# Images, models and files to fetch before pods need them. See docs/OPERATIONS.md.
+preheat:
+  # Each node fetches these when it joins the cluster.
+  everyNode: []
+  # A Job for each, at every installation and upgrade.
+  jobs: []
+  #  - name: registry.example.com/app:2    # or hf://ORG/MODEL, https://…
+  #    nodes: all                          # or a number
+  #    zone: ""
+  #    platform: ""                        # default: that of the Job's node
+  # A pull Secret in this namespace, and variables such as HF_TOKEN.
+  pullSecret: ""
+  env: []
+
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
   directory: ""
@@ -94,9 +108,11 @@ maxUnavailable: 10%
 hookTimeout: 240
 
 metrics:
-  # Serve metrics on each node's address: the mirror's on port 4002, the snapshotter's on 9110. podMonitor implies it.
+  # Serve metrics on each node's address: the mirror's and its status page on port 4002, the snapshotter's on 9110. podMonitor implies it.
   enabled: false
   # Objects for the Prometheus operator, and the labels by which it selects them.
   podMonitor: false
   prometheusRule: false
   labels: {}
+  # A ConfigMap with the dashboard, labelled for the sidecar of Grafana's chart.
+  dashboard: false

@@ -23,3 +23,13 @@ kind: PrometheusRule
 metadata: {{- toYaml $metadata | nindent 2 }}
 spec: {{- .Files.Get "alerts.yaml" | nindent 2 }}
 {{- end }}
+{{- if .Values.metrics.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+{{- $dashboard := include "shoal.metadata" (list . "dashboard") | fromYaml }}
+{{- $_ := mergeOverwrite $dashboard.labels (dict "grafana_dashboard" "1") .Values.metrics.labels }}
+metadata: {{- toYaml $dashboard | nindent 2 }}
+data:
+  shoal.json: {{ .Files.Get "dashboard.json" | toJson }}
+{{- end }}
