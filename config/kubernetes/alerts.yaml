@@ -13,7 +13,8 @@ groups:
         annotations:
           summary: "Containers of {{ $labels.image }} on {{ $labels.instance }} get I/O errors: {{ $labels.cause }}"
       - alert: ShoalClusterSplit
-        expr: nydus_p2p_swarm_members < scalar(count(nydus_p2p_swarm_members))
+        # Mirrors without a cluster count no members.
+        expr: nydus_p2p_swarm_members < scalar(count(nydus_p2p_swarm_members)) and on () max(nydus_p2p_swarm_members) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -11,10 +11,11 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D
         .map_err(|_| serde::de::Error::custom(format!("`{text}` is not a time such as 500ms, 10s, 2m or 1h30m")))
 }
 
-/// Deserializes a size with [`parse_size`].
+/// Deserializes a size, in all the spellings that `quota` takes.
 pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let text = String::deserialize(from)?;
-    parse_size(&text).ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
+    let size = parse_size(&text).or_else(|| text.parse().ok().map(|nydus_registry::space::Size(bytes)| bytes));
+    size.ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
 }
 
 /// Parses `20GiB`, `512MiB`, `10GB`, plain bytes.

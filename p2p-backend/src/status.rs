@@ -71,7 +71,6 @@ impl Status {
     pub(crate) async fn tend(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TEND_INTERVAL).await;
-            self.proxy.count_bypasses();
             lock(&self.symptoms).observe(&self.proxy.driver.metrics);
             self.proxy.settle_names();
             self.proxy.driver.save_names().await;
@@ -93,12 +92,13 @@ impl Status {
         if let Some((_, collected)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return collected.clone();
         }
-        let collected = Arc::new(self.collect().await);
+        let earlier = last.as_ref().map_or(&[][..], |(_, collected)| &collected.full.nodes);
+        let collected = Arc::new(self.collect(earlier).await);
         let until = Instant::now() + FRESH.0 + FRESH.1 * collected.full.nodes.len() as u32;
         last.insert((until, collected)).1.clone()
     }
 
-    async fn collect(self: &Arc<Self>) -> Collected {
+    async fn collect(self: &Arc<Self>, earlier: &[Node]) -> Collected {
         let (driver, time) = (&self.proxy.driver, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
         let (own, mut others) = driver.members();
         // In a large cluster, the nearest.
@@ -108,6 +108,11 @@ impl Status {
         let (summary, mut others) = tokio::join!(self.summary(), join_all(others.iter().map(|it| self.ask(it))));
         let vanished = "has vanished without leaving the cluster; check that machine, its nydus-p2p and the network";
         others.extend(self.lost().await.iter().take(MAX_ASKED).map(|member| down(member, vanished.into())));
+        // A node that has stopped answering keeps its name.
+        for other in others.iter_mut().filter(|other| other.node.state == NodeState::Down) {
+            let known = earlier.iter().find(|node| node.address == other.node.address);
+            other.summary.name = known.map(|node| node.name.clone()).unwrap_or_default();
+        }
         others.sort_by_key(|other| other.node.address.parse::<std::net::SocketAddr>().ok());
         others.insert(0, Reported { node: own.as_ref().map(describe).unwrap_or_default(), summary });
         let join = move || {
@@ -131,6 +136,7 @@ impl Status {
             Ok(Err(Unanswered::Older)) => {
                 Reported { node: Node { state: NodeState::Older, ..node }, summary: Summary::default() }
             }
+            Ok(Err(error @ Unanswered::Failed(_))) => down(member, error.to_string()),
             Ok(Err(error)) => down(member, format!("{error}; check its nydus-p2p and the network")),
             Err(_) => down(member, format!("does not answer within {TIMEOUT:?}; check its load and the network")),
         }

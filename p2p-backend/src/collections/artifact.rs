@@ -220,7 +220,8 @@ impl Collections {
     ) -> Result<Listing, Error> {
         let mut bytes = self.manifest(registry, repo, revision, caller).await?;
         let mut manifest = read_manifest(&bytes)?;
-        if !manifest.manifests.is_empty() {
+        let is_index = !manifest.manifests.is_empty();
+        if is_index {
             let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
             let wanted = caller.platform.clone().map_or_else(own, Ok)?;
             let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((entry.rank(&wanted)?, entry)));
@@ -234,6 +235,21 @@ impl Collections {
         let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
         let file = |path: &str, layer: &Descriptor| Ok(File::new(path.to_owned(), layer.size, layer.object()?, origin));
         let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
+        if let (Some(wanted), Some(config)) = (&caller.platform, &config)
+            && is_image
+            && !is_index
+            && config.size <= MAX_MANIFEST as u64
+        {
+            let own: serde_json::Value =
+                serde_json::from_slice(&self.read_all(&file("config", config)?, caller).await?).unwrap_or_default();
+            if !wanted.is(&own) {
+                let (os, architecture) = (&own["os"], &own["architecture"]);
+                return Err(Error::Missing(format!(
+                    "it is only for {os} on {architecture}, not for {}",
+                    wanted.0.join("/")
+                )));
+            }
+        }
         if let Some(files) = layers
             .iter()
             .map(|layer| Some(file(layer.file()?, layer)))

@@ -11,7 +11,9 @@ use crate::{proxy, sources};
 pub(crate) enum Error {
     #[error("{0}")]
     Invalid(String),
-    #[error("{0}; give a credential that may read it: for an image, a pull secret whose password is the token")]
+    #[error(
+        "{0}; give a credential that may read it: --credential-file, or for a pod a pull secret, whose password may be a hub's token"
+    )]
     Unauthorized(String),
     #[error("{0}")]
     Forbidden(String),

@@ -32,6 +32,9 @@ const TRIES: (u32, Duration) = (4, Duration::from_secs(1));
 /// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_ANSWER: usize = 4096;
+/// Without progress the origin is asked at this interval, and after so many failures in a row the preheat ends. The download path
+/// cannot tell: its prefetch waits minutes for an origin that is only slow.
+const OUTAGE: (Duration, u32) = (Duration::from_secs(3), 6);
 /// For a node that has just started to find its cluster.
 const JOINING: Duration = Duration::from_secs(30);
 
@@ -87,6 +90,9 @@ impl Collections {
             if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
                 self.sources.note_name(name, locator, file.object, file.size);
             }
+        }
+        if let Address::Artifact { registry, repository, revision } = &listing.address {
+            self.proxy.publish_if_public(registry, repository, revision);
         }
         self.driver.await_joining(JOINING).await;
         let (own, mut others) = self.driver.members();
@@ -171,12 +177,37 @@ impl Run<'_> {
         let attempt = |at: usize| async move {
             own.driver.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
         };
-        match self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))).await {
+        let state = tokio::select! {
+            state = self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))) => state,
+            why = self.await_outage(listing, caller) => State::Failed(format!("{why}; repeat the command when its origin is back")),
+        };
+        match state {
             State::Failed(why) => {
                 self.read.send_replace(None);
                 Err(why)
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the cause when this node makes no progress, and the origin keeps failing.
+    async fn await_outage(&self, listing: &Listing, caller: &Caller) -> Error {
+        let (mut last, mut failures) = (None, 0);
+        loop {
+            tokio::time::sleep(OUTAGE.0).await;
+            let done = *self.read.borrow();
+            let is_stalled = std::mem::replace(&mut last, done) == done;
+            let part = done
+                .and_then(|at| self.orders.get(at)?.parts.first())
+                .filter(|part| is_stalled && part.pieces.is_some());
+            let outcome = match part.and_then(|part| listing.find(part.object())) {
+                Some(file) => self.collections.confirm(file, caller).await,
+                None => Ok(()),
+            };
+            failures = if outcome.is_ok() { 0 } else { failures + 1 };
+            if let Some(error) = outcome.err().filter(|_| failures == OUTAGE.1) {
+                return error;
+            }
         }
     }
 

@@ -72,6 +72,18 @@ impl Collections {
         }
     }
 
+    /// Succeeds if the origin itself has just accepted the caller for a file.
+    pub(super) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
+        let context = self.admit(file, caller).await?;
+        match Origin::parse(&file.origin) {
+            Origin::Source { name, locator } => Ok(self.sources.confirm(name, locator, &context.credential).await?),
+            Origin::Registry { .. } => {
+                let confirmed = Box::pin(self.driver.upstreams.confirm(&context.call())).await;
+                confirmed.map(drop).map_err(|error| Arc::new(error).into())
+            }
+        }
+    }
+
     /// Answers a request for the bytes of a file. All of them are compared with its hash, and a range rests on attestations.
     pub(crate) async fn content(
         &self,

@@ -16,6 +16,7 @@ use super::config::canonical;
 use super::{Config, ConfigError, ExtraConfig};
 
 const PASSWORD_FILE: &str = "/etc/nydus/proxy.password";
+const SECTIONS: [&str; 6] = ["proxy", "download", "upload", "storage", "host", "gc"];
 /// Why the keys that begin so have no equivalent.
 const REASONS: [(&[&str], &str); 6] = [
     (&["manager", "scheduler", "dynconfig", "seedPeer"], "there are no servers and no seed peers"),
@@ -35,21 +36,24 @@ pub fn from_dragonfly(path: &Path) -> Result<String, ConfigError> {
 pub(super) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
     let wrong = |reason: String| ConfigError::Value { key: path.display().to_string(), reason };
     // The parser's message quotes lines, which may hold a password.
-    let yaml: Value = serde_saphyr::from_str(text).map_err(|error| {
+    let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {
         let place = error.location().map(|at| format!(" in line {}, column {}", at.line(), at.column()));
         wrong(format!("it is not valid YAML{}; give dfdaemon's configuration file", place.unwrap_or_default()))
     })?;
-    if !yaml.is_object() && !yaml.is_null() {
-        return Err(wrong("it has no keys; give dfdaemon's configuration file".into()));
-    }
+    let is_dfdaemons = |document: &Value| SECTIONS.iter().any(|section| document.get(section).is_some());
+    let Some(yaml) = documents.into_iter().find(is_dfdaemons) else {
+        let fix = "give dfdaemon's own file; of a ConfigMap or a chart's values, the part with `proxy` and `download`";
+        return Err(wrong(format!("it has none of dfdaemon's sections; {fix}")));
+    };
     let mut translation = Translation { left: yaml, out: Table::new(), notes: Vec::new() };
     translation.listeners()?;
     translation.limits()?;
     translation.registry()?;
     translation.rules()?;
     let text = translation.print();
-    Config::parse(&text, path)?.checked()?;
-    ExtraConfig::parse(&text, path)?;
+    let result = Path::new("its translation");
+    Config::parse(&text, result)?.checked()?;
+    ExtraConfig::parse(&text, result)?;
     Ok(text)
 }
 
@@ -133,6 +137,14 @@ impl Translation {
             let ip = ip.transpose()?.unwrap_or(IpAddr::from([127, 0, 0, 1]));
             self.set(own, std::net::SocketAddr::new(ip, port.transpose()?.unwrap_or(default)).to_string());
         }
+        // The older client has one text for address and port.
+        if let Some(address) = self.left["metrics"].as_str().filter(|address| !address.is_empty()).map(str::to_owned) {
+            self.take(&["metrics"]);
+            self.set(
+                "metrics_listen",
+                address.strip_prefix(':').map_or(address.clone(), |port| format!("127.0.0.1:{port}")),
+            );
+        }
         if let Some((_, user)) = self.take(&["proxy.server.basicAuth.username", "proxy.basicAuth.username"]) {
             self.take(&["proxy.server.basicAuth.password", "proxy.basicAuth.password"]);
             self.set("proxy.username", scalar(&user));
@@ -163,6 +175,7 @@ impl Translation {
         for (own, keys) in [
             ("swarm.download_rate", &["download.rateLimit", "download.bandwidthLimit", "download.totalRateLimit"][..]),
             ("swarm.upload_rate", &["upload.rateLimit", "upload.bandwidthLimit"]),
+            ("swarm.source_rate", &["download.backToSourceBandwidthLimit", "download.backToSourceRateLimit"]),
             ("swarm.prefetch_rate", &["proxy.prefetchRateLimit", "proxy.prefetchBandwidthLimit"]),
             ("quota", &["gc.policy.distThreshold", "gc.policy.diskThreshold", "storage.diskGCThreshold"]),
         ] {
@@ -229,6 +242,10 @@ impl Translation {
             let [use_tls, direct] =
                 [&["useTLS", "useHTTPS"][..], &["direct"]].map(|keys| take(keys) == Some(true.into()));
             let filter = take(&["filteredQueryParams"]).map(list).or_else(|| default_filter.clone());
+            if let Err(error) = regex_lite::Regex::new(&regex) {
+                self.notes.push(format!("the rule {regex:?} is left out; rewrite its expression: {error}"));
+                continue;
+            }
             let mut rule = Table::from_iter([("regex".to_owned(), regex.clone().into())]);
             rule.extend(
                 [("use_tls", use_tls), ("direct", direct)]
@@ -335,23 +352,26 @@ mod tests {
     fn older_client_has_other_spellings() {
         let (found, missing) = translated(
             "proxy:\r\n  defaultFilter: a&b\r\n  tcpListen: {port: {start: 65001, end: 65009}}\r\n  proxies:\r\n  \
-             - {regx: '^http://a/(.*)', redirect: 'http://b/$1'}\r\n  - {regx: c, direct: true}\r\nstorage: {diskGCThreshold: 50Gi}",
+             - {regx: '^http://a/(.*)', redirect: 'http://b/$1'}\r\n  - {regx: c, direct: true}\r\n  - {regx: '('}\r\nstorage: {diskGCThreshold: 50Gi}\r\nupload: {rateLimit: 1.5Gi}\r\nmetrics: ':8000'\r\n---\r\n",
         );
         let rules = &found["proxy"]["rule"];
         assert_eq!(rules[0]["filtered_query_params"], vec!["a", "b"].into());
         assert_eq!([&rules[1]["direct"], &found["source"][0]["url"]], [&true.into(), &"http://b".into()]);
         assert_eq!([&found["listen"], &found["quota"]], [&"127.0.0.1:65001".into(), &"50Gi".into()]);
-        assert!(missing.is_empty() && translated("").1.is_empty());
+        assert_eq!(found["metrics_listen"], "127.0.0.1:8000".into());
+        assert!(missing.is_empty() && rules.get(2).is_none());
     }
 
     #[test]
     fn errors_name_the_place_without_quoting_it() {
         for (yaml, expected) in [
             ("a: 1\npassword: \"secret\n b: [", "line"),
-            ("- secret", "no keys"),
+            ("- secret", "none of"),
+            ("", "none of"),
+            ("kind: ConfigMap", "none of"),
+            ("proxy: {rules: [{regex: a, redirect: 'http://u:secret@h/'}]}", "source.lend"),
             ("proxy: {server: {port: secret}}", "proxy.server.port"),
             ("proxy: {rules: [{useTLS: true}]}", "regex"),
-            ("proxy: {rules: [{regex: '('}]}", "regular expression"),
         ] {
             let error = translate(yaml, Path::new("d.yaml")).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");

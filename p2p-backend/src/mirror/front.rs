@@ -20,7 +20,7 @@ use crate::collections::Collections;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallListener;
 use crate::proxy::prefixed::Prefixed;
-use crate::sources::{Listener, Proxied, Sources};
+use crate::sources::{Failure, Listener, Proxied, Sources, path};
 
 /// Sends a download through the cluster without a rule.
 const USE_P2P: &str = "x-dragonfly-use-p2p";
@@ -140,6 +140,9 @@ impl Front {
         // A client with a proxy may name the mirror's own routes, and those of registries have their own refusals.
         if Sources::serves(request.uri()) || request.uri().path().starts_with("/v2") {
             return Ok(Destination::Uri(request.uri().clone()));
+        }
+        if path::canonical(url.path()).is_none() {
+            return Err(Failure::Path.to_string());
         }
         let origin = url.origin().ascii_serialization();
         Err(format!(

@@ -1,13 +1,18 @@
 //! Learns the names of images from the manifests that callers read, and which of them are public.
 
+use std::sync::Arc;
+
 use http::HeaderMap;
+use nydus_rafs::Digest;
 use nydus_scheduler::{Access, Authorization};
 
 use super::manifest::digest_of;
 use super::outage::ANONYMOUS_TOKEN;
 use super::request::{ParsedRequest, Target};
-use super::{Proxy, lock};
+use super::{ANY_MANIFEST, Proxy, lock};
 use crate::origin::Origin;
+use crate::status::names::key;
+use crate::transfer::upstream::{Anonymous, Call};
 
 impl Proxy {
     /// `answer` has the headers of a successful response.
@@ -22,6 +27,25 @@ impl Proxy {
         tag.inspect(|tag| self.driver.names.note_tag(&origin, &digest, tag));
         let manifest = lock(&self.manifests).get(&digest);
         manifest.and_then(|manifest| self.driver.names.note_manifest(&origin, tag, &manifest.body));
+    }
+
+    /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the mirror has got:
+    /// their repositories have challenged no request, so the probes of `outage` pass them by.
+    pub(crate) fn publish_if_public(self: &Arc<Self>, registry: &str, repo: &str, digest: &str) {
+        let Some(parsed) = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok()) else { return };
+        let key = key(&[Origin::Registry { registry, repo }.to_string().as_bytes(), &parsed.0]);
+        if !self.driver.names.should_ask(key) {
+            return;
+        }
+        let (own, path, [registry, repo]) =
+            (self.clone(), format!("/v2/{repo}/manifests/{digest}"), [registry, repo].map(str::to_owned));
+        self.driver.spawn(async move {
+            let call =
+                Call { registry: &registry, repo: &repo, path: &path, accept: Some(&ANY_MANIFEST), ..Call::default() };
+            if let Anonymous::Granted(_) = own.driver.upstreams.head_anonymously(&call).await {
+                own.driver.names.publish(key);
+            }
+        });
     }
 
     /// Marks the names as public whose content has turned out to need no credential.

@@ -54,6 +54,8 @@ pub(super) struct Name {
     /// If it may be made without a credential, the name is public.
     #[serde(skip)]
     witness: Option<Access>,
+    #[serde(skip)]
+    was_asked: bool,
 }
 
 /// How well a text names its blobs.
@@ -183,6 +185,12 @@ impl Names {
         table.note(key, rank, &text, layers).witness =
             Some(Access { caller: None, object: Object(digest), origin: origin.into() });
         Some(key)
+    }
+
+    /// True once for a name that is not known to be public.
+    pub(crate) fn should_ask(&self, key: Key) -> bool {
+        let mut table = lock(&self.0);
+        table.names.get_mut(&key).is_some_and(|name| !name.is_public && !std::mem::replace(&mut name.was_asked, true))
     }
 
     pub(crate) fn publish(&self, key: Key) {

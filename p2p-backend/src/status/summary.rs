@@ -56,11 +56,10 @@ impl Summary {
 
 type Symptom = (fn(&Metrics) -> u64, &'static str);
 /// Counters that stay still on a healthy node.
-const SYMPTOMS: [Symptom; 4] = [
+const SYMPTOMS: [Symptom; 3] = [
     (|all| all.quarantines.get(), "has quarantined a peer for wrong data; its log names that peer"),
     (|all| all.digest_mismatches.get(), "has dropped a blob that did not match its digest; its log names the sources"),
     (|all| all.uncached.get(), "could not cache what it served; check its quota, free space and disk"),
-    (|all| all.bypasses.get(), "is bypassed by callers that have no credential for it; see TROUBLESHOOTING.md"),
 ];
 
 /// The last value of each, and when it has last risen.

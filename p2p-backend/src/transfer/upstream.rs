@@ -184,7 +184,10 @@ impl Upstreams {
             link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
             // A client with `http_proxy` mostly has `https_proxy` too.
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
-            if let Some(place) = place.filter(|_| url.scheme() == "https" && !extra.proxy.rules.is_empty()) {
+            // A tunnel reaches all of a host.
+            if let Some(place) =
+                place.filter(|_| url.scheme() == "https" && url.path() == "/" && !extra.proxy.rules.is_empty())
+            {
                 places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
             }
             registries.insert(Origin::upstream_of(&source.name), link.into());

@@ -5,7 +5,7 @@ use std::process::Command;
 use nydus_test_support::needs::{Need, met};
 use serde_json::json;
 
-use crate::node::Node;
+use crate::node::{Node, ask, until};
 use crate::server::{Reply, Server, digest, sample};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -23,7 +23,7 @@ async fn skopeo_reads_a_registry_that_wants_tokens() {
         _ if seen.header("authorization") != "Bearer anonymous" => {
             Reply::new(401).header("WWW-Authenticate", format!("Bearer realm=\"http://{}/token\"", seen.header("host")))
         }
-        "/v2/team/app/manifests/1" => Reply::new(200)
+        path if path.starts_with("/v2/team/app/manifests/") => Reply::new(200)
             .header("Content-Type", MANIFEST)
             .header("Docker-Content-Digest", digest(manifest.as_bytes()))
             .body(manifest.clone()),
@@ -55,4 +55,7 @@ async fn skopeo_reads_a_registry_that_wants_tokens() {
     skopeo(&[&flag, "copy", "docker://r.invalid/team/app:1", &format!("dir:{}", copy.display())]);
     assert_eq!(std::fs::read(copy.join(&digest(&sample(5000))["sha256:".len()..])).unwrap(), sample(5000));
     assert!(skopeo(&["list-tags", "--tls-verify=false", &format!("docker://{prefix}/team/app")]).contains("next"));
+    // The token was anonymous, so the status page may name the image.
+    let page = || String::from_utf8(ask(&node.metrics, "GET", "/status.json", "").unwrap().1).unwrap();
+    until(node.dir.path(), || page().contains("/team/app:1").then_some(()));
 }

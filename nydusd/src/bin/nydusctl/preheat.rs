@@ -14,7 +14,7 @@ use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
 use nydus_registry::space::Size;
 
 use crate::cache::{places, terminal};
-use crate::mirror::{self, Login, Place};
+use crate::mirror::{self, Failure, Login, Place};
 use crate::progress::{self, INTERVALS, percent};
 
 pub(super) const AFTER_HELP: &str = "\
@@ -70,7 +70,10 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
             screen.show(&report);
         }
     };
-    let report: Report = mirror.watch("/preheat", &Preheat { url, nodes, zone, platform }, show).await?;
+    let report: Report = match mirror.watch("/preheat", &Preheat { url, nodes, zone, platform }, show).await {
+        Err(broken @ Failure::Broken(_)) => bail!("{broken}, and repeat the command to continue"),
+        outcome => outcome?,
+    };
     drop(screen);
     terminal::output(&if raw { terminal::json(&serde_json::to_value(&report)?) } else { describe(&report) })?;
     let indexed = if indexes { index::build_all(&mirror, &report).await } else { Ok(()) };

@@ -70,7 +70,7 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
     }
     let mut earlier = None;
     loop {
-        let screen = fit_terminal(&draw(&now, earlier.as_ref(), MAX_ROWS)).concat();
+        let screen = fit_terminal(&(draw(&now, earlier.as_ref(), MAX_ROWS) + "\n\nCtrl-C quits.")).concat();
         write!(io::stdout(), "\x1b[H{screen}\x1b[J").and_then(|()| io::stdout().flush())?;
         tokio::time::sleep(INTERVAL).await;
         let last = std::mem::replace(&mut now, sample(&places, mirror.as_ref()).await).cluster;
@@ -150,7 +150,9 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, most: usize) -> St
     };
     let rows = nodes.iter().map(|node| {
         let Traffic { peers, origin, sent, .. } = node.traffic;
-        let [stored, peers, origin, sent] = [node.stored, peers, origin, sent].map(|bytes| Size(bytes).to_string());
+        let figure =
+            |bytes| if node.state == NodeState::Ready || node.room > 0 { Size(bytes).to_string() } else { "-".into() };
+        let [stored, peers, origin, sent] = [node.stored, peers, origin, sent].map(figure);
         let state = format!("{:?}", node.state).to_lowercase();
         [
             node.name.clone(),

@@ -52,6 +52,13 @@ impl ProxyConfig {
         if self.username.as_ref().is_some_and(|name| name.contains(':')) {
             return value("username", "basic authentication allows no colon in it".into());
         }
+        let has_account = |rule: &&Rule| Url::parse(&rule.redirect).is_ok_and(|url| url.authority().contains('@'));
+        if let Some(rule) = self.rules.iter().find(has_account) {
+            return value(
+                "rule.redirect",
+                format!("that of `{}` has an account, which belongs into [source.lend]", rule.regex),
+            );
+        }
         let example = Url::parse("http://example/").expect("a URL");
         match self.rules.iter().find(|rule| !rule.redirect.contains('/') && rule.rewrite(&example).is_none()) {
             Some(rule) => value("rule.redirect", format!("that of `{}` is neither host[:port] nor a URL", rule.regex)),

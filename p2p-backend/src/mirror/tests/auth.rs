@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use axum::extract::Request;
+
 use super::origin::{CHALLENGE, Mode};
 use super::*;
 

@@ -65,12 +65,12 @@ function table(columns, rows) {
   return make("table", "", make("thead", "", head), make("tbody", "", ...body));
 }
 
-/** Bytes per second of some nodes. @type {(cluster: Cluster, nodes: Member[], of: (traffic: Traffic) => number) => number} */
+/** Bytes per second of some nodes. @type {(cluster: Cluster, nodes: Member[], of: (traffic: Traffic) => number) => string} */
 function rate(cluster, nodes, of) {
-  if (!earlier) return 0;
+  if (!earlier) return "–";
   const before = new Map(earlier.nodes.filter((node) => node.state === "ready").map((node) => [node.address, node.traffic]));
   const gained = nodes.map((node) => Math.max(0, of(node.traffic) - of(before.get(node.address) ?? node.traffic)));
-  return (1000 * gained.reduce((sum, bytes) => sum + bytes, 0)) / Math.max(1, cluster.time - earlier.time);
+  return `${size((1000 * gained.reduce((sum, bytes) => sum + bytes, 0)) / Math.max(1, cluster.time - earlier.time))}/s`;
 }
 
 /** @type {(cluster: Cluster) => void} */
@@ -97,7 +97,7 @@ function drawTotals(cluster) {
   const tile = (label, value, detail) => make("div", "", make("dt", "", label), make("dd", "", value), make("dd", "faint", detail));
   /** @type {[string, keyof Traffic][]} */
   const counters = [["Served", "served"], ["From cache", "cache"], ["From peers", "peers"], ["From origin", "origin"]];
-  const tiles = counters.map(([label, key]) => tile(label, size(cluster.traffic[key]), `${size(rate(cluster, cluster.nodes, (it) => it[key]))}/s`));
+  const tiles = counters.map(([label, key]) => tile(label, size(cluster.traffic[key]), rate(cluster, cluster.nodes, (it) => it[key])));
   show("totals", ...tiles, tile("Saved", size(cluster.saved), `${percent(cluster.saved, cluster.traffic.served)} % of served`));
 }
 
@@ -138,7 +138,7 @@ function drawNodes(cluster) {
   const rows = cluster.nodes.map((node) => {
     const { peers, origin, sent } = node.traffic;
     const cache = make("span", "", gauge("span", "bar", percent(node.stored, node.room)), size(node.stored), make("span", "faint wide", ` of ${size(node.room)}`));
-    const figures = [cache, `${size(rate(cluster, [node], (it) => it.peers + it.origin))}/s`, size(peers), size(origin), size(sent)];
+    const figures = [cache, rate(cluster, [node], (it) => it.peers + it.origin), size(peers), size(origin), size(sent)];
     const state = make("span", node.state, node.state === "older" ? "older release" : node.state);
     return [title(node.name), state, title(node.zone), ...figures.map((figure) => (node.state === "ready" || node.room ? figure : ""))];
   });
