@@ -6,7 +6,7 @@ PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
 # Programs written against these crates at this commit must keep compiling.
 RELEASED := d2a6b1c
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
-DEMONSTRATED := containerd-nydus-grpc nydusd nydus-image nydusify nydus-p2p shoal-demo
+DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
 .PHONY: help setup clients build portable deb dist image demo test test-k8s test-all soak bench check clean
 
@@ -45,8 +45,8 @@ image: portable
 	systemd/package/image.sh $(PORTABLE) $(TARGET)/dist $(IMAGE)
 
 demo:
-	@echo 'demo: installs the Debian packages that are missing, builds six programs (on two cores some ten minutes the first time),'
-	@echo 'demo: makes an image, converts it and runs it on six nodes of this machine (three minutes), and prints what came from where'
+	@echo 'demo: installs the Debian packages that are missing, builds seven programs (on two cores some ten minutes the first time),'
+	@echo 'demo: makes an image, converts it and runs it on eleven nodes of this machine (four minutes), and prints what came from where'
 	@tests/setup.sh
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
 	$(TARGET)/demo/shoal-demo

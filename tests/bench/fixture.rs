@@ -35,7 +35,7 @@ pub(crate) struct Fixture {
     pub(crate) throttle: ThrottlingProxy,
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
-    interrupted: Arc<AtomicBool>,
+    pub(crate) interrupted: Arc<AtomicBool>,
     /// The unconverted image, as `host:port/name:tag`.
     source: String,
     scratch: Scratch,

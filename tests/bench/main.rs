@@ -1,14 +1,15 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
-//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
+//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,plain,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,six,preheat,plain,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
+//! * `CHART`: the SVG file that `six` draws, such as `docs/starts.svg`.
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
 //! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
@@ -27,8 +28,10 @@ mod limits;
 mod many_blobs;
 mod models;
 mod plain;
+mod preheat;
 mod reboot;
 mod series;
+mod six_starts;
 mod sources;
 mod starts;
 mod swarm;
@@ -72,8 +75,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 15] = [
+    const PARTS: [&str; 17] = [
         "starts",
+        "six",
+        "preheat",
         "plain",
         "bulk",
         "cold",
@@ -104,6 +109,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"crowds") {
         crowds::run(fixture::rounds()?, &interrupted).await?;
     }
+    if parts.contains(&"preheat") {
+        preheat::run(fixture::rounds()?).await?;
+    }
     if parts.contains(&"sources") {
         sources::run(fixture::rounds()?, &interrupted)?;
     }
@@ -125,8 +133,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.contains(&"limits") {
         limits::run(fixture::rounds()?).await?;
     }
-    let parts: Vec<&str> =
-        parts.into_iter().filter(|part| ["starts", "plain", "cold", "warm", "conversion"].contains(part)).collect();
+    let parts: Vec<&str> = parts
+        .into_iter()
+        .filter(|part| ["starts", "six", "plain", "cold", "warm", "conversion"].contains(part))
+        .collect();
     if parts.is_empty() {
         return Ok(());
     }
@@ -135,6 +145,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     for part in parts {
         match part {
             "starts" => starts::run(&fixture).await?,
+            "six" => six_starts::run(&fixture).await?,
             "plain" => plain::run(&fixture).await?,
             "cold" => cold::run(&fixture).await?,
             "warm" => warm::run(&fixture).await?,

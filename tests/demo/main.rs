@@ -16,6 +16,7 @@ use anyhow::{Result, bail, ensure};
 use nydus_tests::image::{self, debian};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::runner::{self, Runner};
+use nydus_tests::node::six_starts::{self, SixStarts};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::nydusify;
 use nydus_tests::registry::Registry;
@@ -176,9 +177,23 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
         table.push(row);
     }
 
+    drop(swarm);
+
+    step(interrupted, "the six starts, each on a new node")?;
+    let setup = Setup { upstream_mirrors: Vec::new(), ..setup };
+    let starts = SixStarts { setup: &setup, images: [&source, &target], command: &long.1, interrupted };
+    let seconds = starts.measure(&scratch.dir("six")?).await?;
+
     step(interrupted, "done")?;
     println!();
     table.print(speed)?;
+    println!("\nthe six starts: from the pull until `{}` exits", long.0);
+    for (name, time) in six_starts::NAMES.iter().zip(seconds) {
+        println!(
+            "{name:<26}{time:>6.2} s  {}",
+            "#".repeat((50.0 * time / seconds.into_iter().fold(0.0, f64::max)) as usize)
+        );
+    }
     println!("\ncleaning up");
     Ok(())
 }

@@ -195,6 +195,13 @@ impl Cluster {
         wrapped
     }
 
+    /// Returns a command of `nydusctl` for a node's mirror.
+    pub fn nydusctl(&self, node: usize, verb: &str) -> Result<Command> {
+        let mut command = Command::new(bin("nydusctl")?);
+        command.args([verb, "--mirror-dir"]).arg(self.dir(node).join("data")).env("DOCKER_CONFIG", self.dir(node));
+        Ok(command)
+    }
+
     /// Takes a node's process, for the caller to kill.
     pub fn take(&mut self, node: usize) -> Result<Process> {
         self.nodes[node].take().context("the node is not running")

@@ -7,6 +7,7 @@ pub mod fuse;
 pub mod machine;
 pub mod nerdctl;
 pub mod runner;
+pub mod six_starts;
 pub mod stack;
 
 use std::path::{Path, PathBuf};
@@ -61,6 +62,8 @@ pub struct Setup {
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
     pub experimental: Vec<&'static str>,
+    /// The snapshotter's `metrics.address`.
+    pub metrics: Option<String>,
     /// Log level of the snapshotter and nydusd.
     pub log_level: &'static str,
     /// Binaries that replace those of this workspace.
@@ -99,6 +102,7 @@ impl Setup {
             direct: false,
             shares_content: false,
             experimental: Vec::new(),
+            metrics: None,
             log_level: "debug",
             alternative: None,
         }
@@ -228,6 +232,7 @@ impl Node {
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
         let mut sections = image_service.unwrap_or_default();
         sections.extend(setup.shares_content.then(|| format!("[mirror]\ndata_dir = {:?}\n", dir.join("p2p"))));
+        sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
         sections.extend(setup.experimental.first().map(|_| "[experimental]\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
         std::fs::write(
@@ -365,6 +370,11 @@ impl Node {
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
+    }
+
+    /// Returns the mirror's `metrics_listen`.
+    pub fn metrics_address(&self) -> String {
+        format!("127.0.0.1:{}", self.metrics)
     }
 
     /// Returns the sum of a metric of the mirror, over all its labels that contain `label`.

@@ -39,6 +39,13 @@ tests:
           - exp_labels: {severity: warning, instance: n2}
             exp_annotations: {summary: The mirror on n2 knows only 1 members}
 
+  - name: a mirror without a cluster is no split
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_swarm_members{instance="n1"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: ShoalClusterSplit, eval_time: 25m}
+
   - name: either counter of corrupt data fires, once for a mirror
     interval: 1m
     input_series:
@@ -54,3 +61,51 @@ tests:
       - {alertname: ShoalCorruptData, eval_time: 30m, exp_alerts: *corrupt}
       - {alertname: ShoalCorruptData, eval_time: 67m, exp_alerts: *corrupt}
       - {alertname: ShoalCorruptData, eval_time: 75m}
+
+  - name: a mirror that is down fires, and another target does not
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_swarm_members{job="m", instance="n1"}', values: 1x4 stale}
+      - {series: 'up{job="m", instance="n1"}', values: 1x4 0x20}
+      - {series: 'up{job="other", instance="n1"}', values: 0x25}
+    alert_rule_test:
+      - {alertname: ShoalMirrorDown, eval_time: 8m}
+      - alertname: ShoalMirrorDown
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: m, instance: n1}
+            exp_annotations: {summary: "The mirror on n1 is down, so its node reads from the registries"}
+
+  - name: lasting trouble fires, and a burst does not
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_requests_total{instance="n1", kind="blob", code="502"}', values: 0+10x130}
+      - {series: 'nydus_p2p_requests_total{instance="n2", kind="blob", code="502"}', values: 0x115 50x15}
+      - {series: 'nydus_p2p_requests_total{instance="n2", kind="manifest", code="401"}', values: 0+10x130}
+      - {series: 'nydus_p2p_uncached_pieces_total{instance="n1"}', values: 0+1x130}
+      - {series: 'nydus_p2p_uncached_pieces_total{instance="n2"}', values: 0x115 50x15}
+      - {series: 'nydusd_cache_refetched_bytes_total{instance="n1"}', values: 0+100000000x130}
+      - {series: 'nydus_p2p_refetched_bytes_total{instance="n2"}', values: 0x115 5000000000x15}
+      - {series: 'nydus_p2p_registry_pieces_total{instance="n1", cause="fallback"}', values: 0+10x130}
+      - {series: 'nydus_p2p_registry_pieces_total{instance="n2", cause="home"}', values: 0+1000x130}
+    alert_rule_test:
+      - alertname: ShoalUpstreamFails
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations: {summary: The mirror on n1 fails over a quarter of its requests; its status page names the upstream}
+      - alertname: ShoalCacheFails
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations: {summary: The mirror on n1 cannot cache what it serves; check its quota and disk}
+      - alertname: ShoalCacheTooSmall
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: info, instance: n1}
+            exp_annotations: {summary: A cache on n1 keeps fetching what it has evicted; give it more room}
+      - alertname: ShoalAvoidableEgress
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: info, instance: n1}
+            exp_annotations: {summary: The mirror on n1 reads the registry because peers do not deliver; check the network between the nodes}

@@ -405,6 +405,20 @@ scene_plain() {
   chart
 }
 
+scene_preheat() {
+  local name=warm$RANDOM tag
+  app $name:1 32; app $name:2 16
+  chart --set "preheat.everyNode[0]=$registry/$name:1,preheat.jobs[0].name=$registry/$name:2,metrics.dashboard=true"
+  kubectl -n shoal rollout status daemonset/shoal-preheat --timeout=300s
+  kubectl -n shoal wait --for=condition=complete --timeout=300s job -l app.kubernetes.io/component=preheat-job
+  says 'on 3 of 3 nodes' kubectl -n shoal logs -l app.kubernetes.io/component=preheat-job
+  for tag in 1 2; do await says " 3 +0 +100 %.*$name:$tag" on n2 'nydusctl top'; done
+  echo "the registry sent $(egress $name) bytes of two images of 48 MiB and busybox"
+  [ "$(egress $name)" -le $((54 << 20)) ]
+  says '"uid"' kubectl -n shoal get configmap -l grafana_dashboard -o 'jsonpath={.items[0].data.shoal\.json}'
+  chart
+}
+
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)

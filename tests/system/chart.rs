@@ -10,7 +10,8 @@ use serde_json::Value;
 
 const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
     snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
-    anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,\
+    anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,metrics.dashboard=true,\
+    preheat.everyNode[0]=base:1,preheat.jobs[0].name=app:2,preheat.jobs[0].nodes=3,preheat.pullSecret=pull,\
     sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=https://hub.example,sources[0].lend.secret=token";
 
 fn has_helm() -> bool {
@@ -70,7 +71,15 @@ fn default_values_grant_no_cluster_rights() -> Result<()> {
         return Ok(());
     }
     let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
-    for word in ["ClusterRole", "- secrets", "automountServiceAccountToken: true", "PodMonitor", "ShoalReadsFail"] {
+    for word in [
+        "ClusterRole",
+        "- secrets",
+        "automountServiceAccountToken: true",
+        "PodMonitor",
+        "ShoalReadsFail",
+        "grafana_dashboard",
+        "--nodes=3",
+    ] {
         ensure!(all.contains(word) && !default.contains(word), "{word}");
     }
     ensure!(file(&default, "node.json")?["snapshotter"]["kubelet"] == true);
@@ -95,6 +104,7 @@ fn bad_values_are_refused_by_name() {
     for (values, named) in [
         ("image=", "--set image="),
         ("cache.quota=1GiB", "quota"),
+        ("preheat.jobs[0].name=a,preheat.jobs[0].nodes=some", "nodes"),
         ("cache.directory=relative", "directory"),
         ("registries[0].name=https://registry.example", "registries"),
     ] {

@@ -2,4 +2,5 @@
 
 mod crowd;
 mod egress;
+mod preheat;
 mod sharing;

@@ -4,6 +4,7 @@ mod get;
 mod images;
 mod life_cycle;
 mod put;
+mod status;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -39,3 +39,20 @@ fn index_covers_guarantees_with_existing_tests() -> Result<()> {
     ensure!(!guarantees.is_empty() && missing.is_empty(), "tests/promises.txt has no test for {missing:?}");
     Ok(())
 }
+
+#[test]
+fn security_checks_name_existing_tests() -> Result<()> {
+    let page = read("docs/SECURITY.md")?;
+    let (_, checks) = page.split_once("## The audit").context("no checks")?;
+    let is_test =
+        |word: &&str| word.contains('_') && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    let names: BTreeSet<&str> = checks.split('`').skip(1).step_by(2).filter(is_test).collect();
+    let mut grep = std::process::Command::new("grep");
+    grep.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    grep.args(["-rhoP", "--include=*.rs", r"fn \K\w+(?=\()", "p2p-backend", "nydusd", "snapshotter", "tests/system"]);
+    let functions = nydus_tests::process::run(&mut grep)?;
+    let functions: BTreeSet<&str> = functions.lines().collect();
+    let missing: Vec<_> = names.difference(&functions).collect();
+    ensure!(names.len() > 19 && missing.is_empty(), "docs/SECURITY.md names {missing:?}");
+    Ok(())
+}

@@ -237,3 +237,26 @@ async fn released_nodes_do_no_harm() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn preheat_makes_the_first_start_lazy() -> Result<()> {
+    let Some(mut site) = Site::new("plain-preheat")? else { return Ok(()) };
+    let mut layers = smoke::layers()?;
+    layers.push(noise("weights", 1, 9 * MIB)?);
+    let (image, setup) = (site.push("lib/app", &layers).await?, site.setup(&[KEY]));
+    let [first, second] = site.cluster([&setup, &setup])?;
+    let mut preheat = Command::new(nydus_tests::process::bin("nydusctl")?);
+    preheat.current_dir(&first.dir).args([
+        "preheat",
+        &image,
+        "--mirror-dir=p2p",
+        "--snapshotter-config=snapshotter.toml",
+    ]);
+    run(&mut preheat)?;
+    await_claims(&second, &layers)?;
+    let before = site.link.traffic();
+    pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
+    ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
+    ensure!((site.link.traffic() - before).bytes < MIB / 4, "layers left the registry again");
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! A preheat of 16 nodes whose links, like the registry's, have 100 Mbit/s: its time and egress, and what it costs a start on one of them.
+//!
+//! A start mounts an image that no node has, and reads its files one after the other.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nydus_tests::cluster::network::NETNS;
+use nydus_tests::cluster::{Cluster, ClusterOptions, Endpoint, REPOSITORY, Seeds, noise};
+use nydus_tests::image::converted::Converted;
+use nydus_tests::image::{self, smoke, tree};
+use nydus_tests::needs::met;
+use nydus_tests::process::{nydusify, run as output};
+use nydus_tests::registry::throttling_proxy::LinkSpeed;
+use serde_json::json;
+
+use crate::series::Series;
+
+const NODES: usize = 16;
+const PREHEATED: usize = 192 << 20;
+const STARTED: usize = 16 << 20;
+
+/// Pushes an image of new bytes, and returns its tag.
+async fn push(cluster: &Cluster, seed: u64, size: usize) -> Result<String> {
+    let (tag, layers) = (seed.to_string(), [smoke::noise("data", &noise(seed, size), 512 << 10)?]);
+    image::push(&image::client(&cluster.registry.host)?, REPOSITORY, &tag, &layers, json!({})).await?;
+    Ok(tag)
+}
+
+/// The same with a converted one; returns its bootstrap.
+async fn push_lazy(cluster: &Cluster, seed: u64) -> Result<PathBuf> {
+    let (host, tag) = (&cluster.registry.host, push(cluster, seed, STARTED).await?);
+    let (name, dir) = (format!("{host}/{REPOSITORY}:{tag}"), cluster.scratch.dir(&tag)?);
+    output(&mut nydusify("convert", &name, &format!("{name}-nydus"), &dir)?)?;
+    Ok(Converted::pull(&image::client(host)?, REPOSITORY, &format!("{tag}-nydus"), &dir).await?.bootstrap)
+}
+
+pub(crate) async fn run(rounds: usize) -> Result<()> {
+    if !met(NETNS) {
+        return Ok(());
+    }
+    let speed = LinkSpeed { bits_per_second: 100_000_000, round_trip: Duration::from_millis(20) };
+    let cluster =
+        Cluster::start_with(NODES, ClusterOptions { keys: Some(""), speed, seeds: Seeds::Address, log: "info" })
+            .await?;
+    cluster.all_nodes().into_iter().try_for_each(|node| cluster.net.shape(node, "100mbit"))?;
+    let [mut time, mut egress, mut usual, mut meanwhile] = [(); 4].map(|()| Series::default());
+    for round in 0..rounds {
+        let seed = 10 * round as u64;
+        let (lazy, tag) = (
+            [push_lazy(&cluster, seed + 1).await?, push_lazy(&cluster, seed + 2).await?],
+            push(&cluster, seed + 3, PREHEATED).await?,
+        );
+        let start = |at: usize| {
+            let begin = Instant::now();
+            let mounted =
+                cluster.mount(1 + round % (NODES - 1), Endpoint::Public, &lazy[at], &format!("{round}-{at}"))?;
+            tree::read(&mounted.path)?;
+            anyhow::Ok(begin.elapsed().as_secs_f64())
+        };
+        nix::unistd::sync();
+        usual.push(start(0)?);
+        let (before, begin, mut command) = (cluster.traffic(), Instant::now(), cluster.nydusctl(0, "preheat")?);
+        command.arg(format!("{}/{REPOSITORY}:{tag}", cluster.host(Endpoint::Public)));
+        let mut preheat = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        // By then all nodes are receiving.
+        while (cluster.traffic() - before).bytes < PREHEATED as u64 / 4 && preheat.try_wait()?.is_none() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        meanwhile.push(start(1)?);
+        ensure!(preheat.try_wait()?.is_none(), "the preheat has ended before the start");
+        ensure!(preheat.wait()?.success(), "the preheat has failed\n{}", cluster.decisions());
+        time.push(begin.elapsed().as_secs_f64());
+        egress.push((cluster.traffic() - before).bytes as f64 / (PREHEATED + STARTED) as f64);
+    }
+    let link = (PREHEATED + STARTED) as f64 * 8.0 / speed.bits_per_second as f64;
+    println!("\n## A preheat of {} MiB on {NODES} nodes at 100 Mbit/s\n", PREHEATED >> 20);
+    println!("It takes {time} s, of which the link needs {link:.1} s, and {egress} of its size from the registry.");
+    println!("A start takes {usual} s, and {meanwhile} s meanwhile: {:.2}x.", meanwhile.ratio(&usual));
+    Ok(())
+}

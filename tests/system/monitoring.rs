@@ -1,0 +1,168 @@
+//! The dashboard and the alert rules, against the metrics of real nodes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::sources::answer::Answer;
+use nydus_tests::cluster::noise;
+use nydus_tests::image::{self, smoke};
+use nydus_tests::needs::{CONTAINERD, Need, met, program, skip_optional};
+use nydus_tests::node::{Node, Setup, SwarmSettings};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, nydusify, run};
+use nydus_tests::registry::Registry;
+use nydus_tests::scratch::Scratch;
+use serde_json::{Value, json};
+
+fn chart_file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes").join(name)
+}
+
+/// Returns the title and the query of each of the dashboard's graphs.
+fn queries() -> Result<Vec<(String, String)>> {
+    let dashboard: Value = serde_json::from_slice(&std::fs::read(chart_file("dashboard.json"))?)?;
+    let mut all = Vec::new();
+    for panel in dashboard["panels"].as_array().context("no panels")? {
+        for target in panel["targets"].as_array().context("no targets")? {
+            all.push((panel["title"].to_string(), target["expr"].as_str().context("no query")?.to_owned()));
+        }
+    }
+    Ok(all)
+}
+
+fn get(address: &str, path: &str) -> Result<String> {
+    Ok(Answer::to("GET", &format!("http://{address}{path}"), &[])?.text())
+}
+
+/// Two nodes with an image.
+struct Site {
+    /// Each with the address of its snapshotter's metrics.
+    nodes: Vec<(Node, String)>,
+    registry: Registry,
+    scratch: Scratch,
+}
+
+impl Site {
+    async fn start() -> Result<Self> {
+        let scratch = Scratch::new("monitoring")?;
+        let registry = Registry::start(&scratch.dir("registry")?)?;
+        let (host, mut layers) = (&registry.host, smoke::layers()?);
+        layers.push(smoke::noise("cold", &noise(1, 6 << 20), 6 << 20)?);
+        image::push(&image::client(host)?, "app", "oci", &layers, json!({"Cmd": ["/bin/sh"]})).await?;
+        run(&mut nydusify("convert", &format!("{host}/app:oci"), &format!("{host}/app:1"), &scratch.dir("work")?)?)?;
+        let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
+        for name in ["a", "b"] {
+            let (member, metrics) =
+                (SwarmSettings::new(scratch.path(), &seeds)?, format!("127.0.0.1:{}", free_port()?));
+            seeds.push(member.listen.clone());
+            let setup = Setup { member: Some(member), metrics: Some(metrics.clone()), ..Setup::new(host, "") };
+            nodes.push((Node::start(&scratch.dir(name)?, &Setup { read_deadline: Some(5), ..setup })?, metrics));
+        }
+        nodes.iter().try_for_each(|(node, _)| node.wait_for_members(2))?;
+        Ok(Self { nodes, registry, scratch })
+    }
+
+    /// Runs the image on both nodes. Then the registry loses its last layer, and a read fails.
+    async fn work(&self) -> Result<()> {
+        let (host, name) = (&self.registry.host, format!("{}/app:1", self.registry.host));
+        let shell = |node: &Node, script: &str| {
+            let mut ctr = node.containerd.ctr();
+            ctr.args(["-n", "k8s.io", "run", "--rm", "--snapshotter", "nydus", "--cgroup", "", &name]);
+            run(ctr.args([&format!("c{}", free_port()?), "/bin/sh", "-c", script]))
+        };
+        let manifest: Value = serde_json::from_slice(&image::client(host)?.manifest("app", "1").await?.bytes)?;
+        let cold = manifest["layers"].as_array().and_then(|all| all.iter().rev().nth(1)?["digest"].as_str());
+        Answer::to("DELETE", &format!("http://{host}/v2/app/blobs/{}", cold.context("no layer")?), &[])?;
+        for (node, _) in &self.nodes {
+            node.cri().await?.pull(&name).await?;
+            shell(node, "true")?;
+        }
+        let failed = shell(&self.nodes[0].0, "/bin/busybox md5sum /noise/cold-0");
+        ensure!(failed.as_ref().is_err_and(|error| format!("{error:#}").contains("rror")), "{failed:?}");
+        Ok(())
+    }
+}
+
+fn can_run() -> bool {
+    met(CONTAINERD) && met(&[Need::Program("curl")])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
+    if !can_run() {
+        return Ok(());
+    }
+    let site = Site::start().await?;
+    site.work().await?;
+    let mut scraped = String::new();
+    for (node, snapshotter) in &site.nodes {
+        scraped += &(get(&node.metrics_address(), "/metrics")? + &get(snapshotter, "/v1/metrics")?);
+    }
+    let existing: BTreeSet<&str> = scraped.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let texts = queries()?.into_iter().map(|(_, query)| query + " ").collect::<String>()
+        + &std::fs::read_to_string(chart_file("alerts.yaml"))?;
+    let words = texts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let named: BTreeSet<&str> =
+        words.filter(|word| word.starts_with("nydus") || word.starts_with("snapshotter")).collect();
+    let missing: Vec<_> = named.difference(&existing).collect();
+    ensure!(named.len() > 20 && missing.is_empty(), "no node has {missing:?}");
+
+    let (node, name) = (&site.nodes[1].0, format!("{}/app:1", site.registry.host));
+    let mut top = Command::new(bin("nydusctl")?);
+    let top = run(top.current_dir(&node.dir).args(["top", "--root", "snap", "--mirror-dir", "p2p"]))?;
+    ensure!(
+        top.split_once("IMAGE ON THIS NODE")
+            .is_some_and(|(mirror, own)| mirror.contains("/app@sha256:") && own.contains(&name)),
+        "{top}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts Prometheus, and waits for its scrapes"]
+async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
+    let Some(prometheus) = program("prometheus").filter(|_| can_run()) else {
+        skip_optional("prometheus");
+        return Ok(());
+    };
+    let (site, address) = (Site::start().await?, format!("127.0.0.1:{}", free_port()?));
+    let job = |name, path, targets: Vec<String>| json!({"job_name": name, "metrics_path": path, "static_configs": [{"targets": targets}]});
+    let (mirrors, snapshotters) = site.nodes.iter().map(|(node, own)| (node.metrics_address(), own.clone())).unzip();
+    let config = json!({
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [chart_file("alerts.yaml")],
+        "scrape_configs": [job("mirror", "/metrics", mirrors), job("node", "/v1/metrics", snapshotters)],
+    });
+    let dir = site.scratch.dir("prometheus")?;
+    std::fs::write(dir.join("prometheus.yml"), config.to_string())?;
+    let mut command = Command::new(prometheus);
+    command.current_dir(&dir).args([
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        "--web.listen-address",
+        &address,
+    ]);
+    let mut server = Process::start("prometheus", command, &dir.join("log"))?;
+    let values = |query: &str| -> Vec<f64> {
+        let query = query.replace("$__rate_interval", "5m").replace("$__range", "1h");
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        let answer = get(&address, &format!("/api/v1/query?query={encoded}")).unwrap_or_default();
+        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+        let all = answer["data"]["result"].as_array().into_iter().flatten();
+        all.filter_map(|it| it["value"][1].as_str()?.parse().ok()).filter(|value: &f64| value.is_finite()).collect()
+    };
+    server.wait_until(READY_TIMEOUT, || values("sum(up)") == [4.0])?;
+    ensure!(values("ALERTS").is_empty(), "an alert on idle nodes");
+    site.work().await?;
+    for (title, query) in queries()? {
+        server.wait_until(READY_TIMEOUT, || !values(&query).is_empty()).with_context(|| format!("{title}: {query}"))?;
+    }
+    server.wait_until(READY_TIMEOUT, || {
+        values("count(ALERTS{alertname='ShoalReadsFail', alertstate='firing'})") == [1.0]
+    })?;
+    let rules: Value = serde_json::from_str(&get(&address, "/api/v1/rules")?)?;
+    let rules = rules["data"]["groups"][0]["rules"].as_array().context("no rules")?;
+    ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
+    Ok(())
+}
