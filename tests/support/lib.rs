@@ -3,3 +3,4 @@
 pub mod disk;
 pub mod needs;
 pub mod sources;
+pub mod stores;

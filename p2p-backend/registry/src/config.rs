@@ -3,19 +3,25 @@
 //! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Config::unknown_keys`]; wrong types are errors.
 //! Every key is also serialized, because a snapshotter reads a template, fills it in and passes it on. `Debug` hides secrets.
 
+mod backend;
+
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+pub use backend::{Backend, Store};
+
+use crate::http::{Timeouts, Tls};
 use crate::text::{without_userinfo, without_value};
 
 /// Backend types of upstream nydusd that are not implemented.
-const UNSUPPORTED: [&str; 4] = ["oss", "s3", "localdisk", "http-proxy"];
+const UNSUPPORTED: [&str; 1] = ["localdisk"];
 
-/// A blob backend and its settings.
+/// A directory or a registry, and its settings. [`Backend`] has the object stores too.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "type", content = "config", rename_all = "lowercase")]
 pub enum Config {
@@ -35,6 +41,12 @@ pub enum BackendKind {
     Memory,
     /// An OCI registry.
     Registry,
+    /// A bucket of S3.
+    S3,
+    /// A bucket of OSS.
+    Oss,
+    /// An HTTP server.
+    HttpProxy,
 }
 
 impl BackendKind {
@@ -44,7 +56,10 @@ impl BackendKind {
     ///
     /// If the type is unknown or not supported.
     pub fn parse(name: &str) -> Result<Self, ConfigError> {
-        match [Self::LocalFs, Self::Registry].into_iter().find(|kind| kind.name() == name) {
+        match [Self::LocalFs, Self::Registry, Self::S3, Self::Oss, Self::HttpProxy]
+            .into_iter()
+            .find(|kind| kind.name() == name)
+        {
             Some(kind) => Ok(kind),
             None if UNSUPPORTED.contains(&name) => Err(ConfigError::Unsupported(name.to_owned())),
             None => Err(ConfigError::Unknown(name.to_owned())),
@@ -57,6 +72,9 @@ impl BackendKind {
             Self::LocalFs => "localfs",
             Self::Memory => "memory",
             Self::Registry => "registry",
+            Self::S3 => "s3",
+            Self::Oss => "oss",
+            Self::HttpProxy => "http-proxy",
         }
     }
 
@@ -64,7 +82,7 @@ impl BackendKind {
     pub fn is_remote(self) -> bool {
         match self {
             Self::LocalFs | Self::Memory => false,
-            Self::Registry => true,
+            Self::Registry | Self::S3 | Self::Oss | Self::HttpProxy => true,
         }
     }
 }
@@ -76,7 +94,7 @@ pub enum ConfigError {
     #[error("backend type `{0}` is not supported yet: use `registry` or `localfs`")]
     Unsupported(String),
     /// The backend type is unknown.
-    #[error("backend type `{0}` is unknown: use `registry` or `localfs`")]
+    #[error("backend type `{0}` is unknown: use `registry`, `s3`, `oss`, `http-proxy` or `localfs`")]
     Unknown(String),
     /// A key has the wrong type.
     #[error("backend `{kind}`: {source}")]
@@ -91,16 +109,10 @@ pub enum ConfigError {
 impl Config {
     /// Parses a backend section from its type and its table.
     pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
-        fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
-            serde_path_to_error::deserialize(table).map_err(|error| {
-                let why = format!("key `{}`: {}", error.path(), without_value(&error.inner().to_string()));
-                ConfigError::Key { kind: kind.to_owned(), source: serde_json::Error::custom(why) }
-            })
-        }
         match BackendKind::parse(kind)? {
             BackendKind::LocalFs => Ok(Self::LocalFs(read(kind, table)?)),
             BackendKind::Registry => Ok(Self::Registry(read(kind, table)?)),
-            BackendKind::Memory => Err(ConfigError::Unknown(kind.to_owned())),
+            _ => Err(ConfigError::Unsupported(kind.to_owned())),
         }
     }
 
@@ -114,11 +126,22 @@ impl Config {
 
     /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
     pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
-        let known = serde_json::to_value(self).unwrap_or_default();
-        let mut found = Vec::new();
-        compare("", table, &known["config"], &mut found);
-        found
+        unknown_keys(self, table)
     }
+}
+
+fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
+    serde_path_to_error::deserialize(table).map_err(|error| {
+        let why = format!("key `{}`: {}", error.path(), without_value(&error.inner().to_string()));
+        ConfigError::Key { kind: kind.to_owned(), source: serde_json::Error::custom(why) }
+    })
+}
+
+fn unknown_keys(section: &impl Serialize, table: &Value) -> Vec<String> {
+    let known = serde_json::to_value(section).unwrap_or_default();
+    let mut found = Vec::new();
+    compare("", table, &known["config"], &mut found);
+    found
 }
 
 impl<'de> Deserialize<'de> for Config {
@@ -204,6 +227,17 @@ pub struct Registry {
     pub mirrors: Vec<Mirror>,
 }
 
+impl Registry {
+    pub(crate) fn tls(&self) -> Tls {
+        Tls { skip_verify: self.skip_verify, ca_cert_files: self.ca_cert_files.iter().map(Into::into).collect() }
+    }
+
+    /// Returns `limits`, lowered to the configured timeouts.
+    pub(crate) fn lowered(&self, limits: Timeouts) -> Timeouts {
+        limits.lowered(self.connect_timeout.map(Duration::from_secs), self.timeout.map(Duration::from_secs))
+    }
+}
+
 impl fmt::Debug for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Registry")
@@ -266,7 +300,7 @@ impl fmt::Debug for Proxy {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mirror {
-    /// `http://host:port` or `https://host:port`; the default scheme is `http`, and a path is ignored.
+    /// `http://host:port` or `https://host:port`; the default scheme is `http`, and a path is ignored for a registry.
     pub host: String,
     /// The health check URL; a status below 500 is healthy. Defaults to `<host>/v2/`.
     pub ping_url: String,

@@ -9,6 +9,16 @@ use nydus_rafs::BlobId;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
+/// Begins the `place` of a registry. The released variants cannot gain a field that tells it from an object store.
+pub(crate) const REGISTRY: &str = "registry ";
+pub(crate) const STORE_DENIED: &str = "; check the access key (`access_key_id`, `session_token`, or the role), \
+    and that it may list the bucket and access its objects";
+const STORE_MISSING: &str = "; check the bucket and the prefix, and whether the image was converted into this store";
+
+fn by_place<T>(place: &str, registry: T, store: T) -> T {
+    if place.starts_with(REGISTRY) { registry } else { store }
+}
+
 /// Why a read failed. It is not cached: the next read tries again.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum SourceError {
@@ -17,7 +27,8 @@ pub enum SourceError {
     Config(String),
     /// The credential is missing, wrong or expired. `Route::set_credential` may help.
     #[error(
-        "{place} denied access to blob {blob}: {source}; check the credential (`auth`, `registry_token`, pull secret)"
+        "{place} denied access to blob {blob}: {source}{}",
+        by_place(place, "; check the credential (`auth`, `registry_token`, pull secret)", STORE_DENIED)
     )]
     Denied {
         /// The registry and repository.
@@ -28,7 +39,10 @@ pub enum SourceError {
         source: Box<RegistryError>,
     },
     /// The blob does not exist.
-    #[error("{place} has no blob {blob}: {source}; check `repo`, and whether the image was pushed with all its blobs")]
+    #[error(
+        "{place} has no blob {blob}: {source}{}",
+        by_place(place, "; check `repo`, and whether the image was pushed with all its blobs", STORE_MISSING)
+    )]
     Missing {
         /// The registry and repository.
         place: String,
@@ -119,6 +133,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub(crate) fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
+        let advice = by_place::<fn(&RegistryError) -> &'static str>(&place, advice, store_advice);
         match self {
             Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
             Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
@@ -131,6 +146,26 @@ impl Failure {
                 SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
             }
         }
+    }
+}
+
+/// Like [`advice`], for an object store.
+pub(crate) fn store_advice(error: &RegistryError) -> &'static str {
+    match error {
+        RegistryError::Http(HttpError::Client(_)) => "",
+        RegistryError::Http(error) if error.is_without_tls() => "; if that store has no TLS, set `scheme` to `http`",
+        RegistryError::Http(HttpError::Connect { proxy: None, .. }) => {
+            "; check `endpoint` or `addr`, `scheme`, DNS and that it is running"
+        }
+        RegistryError::Http(_) | RegistryError::Short { .. } => advice(error),
+        RegistryError::Token { .. } => "; check the role and its token",
+        RegistryError::Refused(refusal) if refusal.status.as_u16() == 429 || crate::store::is_slow_down(error) => {
+            "; the store limits the rate of requests: use a mirror, or try again later"
+        }
+        RegistryError::Refused(refusal) if refusal.by_mirror || matches!(refusal.status.as_u16(), 407 | 416) => {
+            advice(error)
+        }
+        _ => "",
     }
 }
 

@@ -138,6 +138,8 @@ struct Inner {
     environment: Environment,
     /// Whether the rule of `public` applies.
     is_public_only: bool,
+    /// Replaces the host of every request.
+    socket: Option<PathBuf>,
 }
 
 impl fmt::Debug for Http {
@@ -147,7 +149,12 @@ impl fmt::Debug for Http {
 }
 
 impl Http {
-    fn new(options: HttpOptions, contents: &[Vec<u8>], is_public_only: bool) -> Result<Self, HttpError> {
+    fn new(
+        options: HttpOptions,
+        contents: &[Vec<u8>],
+        is_public_only: bool,
+        socket: Option<PathBuf>,
+    ) -> Result<Self, HttpError> {
         // A process has one provider; the first one installed wins, and any will do.
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut authorities = RootCertStore::empty();
@@ -158,10 +165,15 @@ impl Http {
         let tls = authorities::config(authorities).map_err(|error| HttpError::Client(error.to_string()))?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process();
-        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment, is_public_only }));
+        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment, is_public_only, socket }));
         // Built eagerly, so that invalid options fail here and not in the first request.
         http.lane(Kind::of(proxied))?;
         Ok(http)
+    }
+
+    /// Returns a pool whose connections all go to a unix socket.
+    pub(crate) fn of_socket(socket: PathBuf, timeouts: Timeouts) -> Result<Self, HttpError> {
+        Self::new(HttpOptions { timeouts, proxy: Proxy::Direct, ..HttpOptions::default() }, &[], false, Some(socket))
     }
 
     /// Returns the timeouts.
@@ -300,6 +312,9 @@ impl Http {
             }
             Proxy::Url(url) => builder.proxy(reqwest::Proxy::all(url).map_err(refuse)?),
         };
+        if let Some(socket) = &self.0.socket {
+            builder = builder.unix_socket(socket.clone());
+        }
         if kind == kind.fresh() {
             builder = builder.pool_max_idle_per_host(0);
         }

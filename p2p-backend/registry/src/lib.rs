@@ -1,8 +1,8 @@
-//! A client for OCI registries: tokens, redirects, mirrors, credentials and local directories.
+//! A client for OCI registries: tokens, redirects, mirrors, credentials, object stores and local directories.
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`control`, `input`, `offload`, `private`, `space`, `text`, `uncached`), and may change in any release.
+//! requests, or are shared by all programs (`control`, `input`, `offload`, `private`, `space`, `store`, `text`, `uncached`), and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
@@ -28,10 +28,12 @@ pub mod route;
 #[doc(hidden)]
 pub mod space;
 #[doc(hidden)]
+pub mod store;
+#[doc(hidden)]
 pub mod text;
 #[doc(hidden)]
 pub mod uncached;
 
-pub use config::{BackendKind, Config};
+pub use config::{Backend, BackendKind, Config};
 pub use credentials::Credential;
 pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};

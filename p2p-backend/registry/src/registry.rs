@@ -38,6 +38,7 @@ pub use reference::{InvalidReference, Reference, host_of};
 pub use crate::compat::registry_names::*;
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
+use crate::store::Objects;
 #[doc(hidden)]
 pub use call::{Access, AuthIdentity, Call};
 use call::{AuthScheme, MAX_ERROR_BODY};
@@ -151,6 +152,8 @@ struct Inner {
     whole_blob_timeout: AtomicU64,
     /// The `Warning` headers that were logged.
     warned: Mutex<HashSet<Vec<u8>>>,
+    /// Set if the host is an object store. Its blobs are read like a registry's, and the repository is ignored.
+    objects: Option<Objects>,
 }
 
 impl fmt::Debug for Client {
@@ -179,7 +182,27 @@ impl Client {
             Arc::clone(&options.traffic),
             options.scheme != Scheme::Http,
         );
-        Self::assemble(host, http, Arc::new(identity), options)
+        Self::assemble(host, http, Arc::new(identity), options, None)
+    }
+
+    /// Creates a client for an object store. The scheme and the credential of `options` are ignored.
+    pub(crate) fn of_store(objects: Objects, options: ClientOptions) -> Result<Self, RegistryError> {
+        let http = match &objects.socket {
+            Some(socket) => Http::of_socket(socket.clone(), options.timeouts)?,
+            None => options.pools.get(options.http())?,
+        };
+        let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
+        Self::assemble(&crate::http::authority(&objects.root), http, Arc::new(identity), options, Some(objects))
+    }
+
+    /// Returns the objects of a store's client.
+    pub(crate) fn objects(&self) -> Option<&Objects> {
+        self.0.objects.as_ref()
+    }
+
+    /// Returns the headers of every request.
+    pub(crate) fn headers(&self) -> &HeaderMap {
+        &self.0.headers
     }
 
     /// Creates a client for the registry of an image.
@@ -191,7 +214,7 @@ impl Client {
     /// tokens.
     pub fn mirror(&self, host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let http = options.pools.get(options.http())?;
-        Self::assemble(host, http, Arc::clone(&self.0.identity), options)
+        Self::assemble(host, http, Arc::clone(&self.0.identity), options, None)
     }
 
     /// Returns a client of the same host and connections with another credential.
@@ -200,7 +223,7 @@ impl Client {
         let Inner { host, scheme, http, traffic, .. } = &*self.0;
         let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), *scheme != Scheme::Http);
         let options = ClientOptions { scheme: *scheme, traffic: Arc::clone(traffic), ..ClientOptions::default() };
-        Self::assemble(host, http.clone(), Arc::new(identity), options)
+        Self::assemble(host, http.clone(), Arc::new(identity), options, None)
     }
 
     fn assemble(
@@ -208,13 +231,14 @@ impl Client {
         http: Http,
         identity: Arc<Identity>,
         options: ClientOptions,
+        objects: Option<Objects>,
     ) -> Result<Self, RegistryError> {
         // Validated here, so that a bad name fails when the configuration is read.
         base_url("https", host)?;
         Ok(Self(Arc::new(Inner {
             host: host.to_owned(),
             scheme: options.scheme,
-            base: OnceCell::new(),
+            base: OnceCell::new_with(objects.as_ref().map(|objects| objects.root.clone())),
             http,
             headers: options.headers,
             identity,
@@ -227,6 +251,7 @@ impl Client {
             sends_mark: AtomicBool::new(false),
             whole_blob_timeout: AtomicU64::new(WHOLE_BLOB.as_secs()),
             warned: Mutex::default(),
+            objects,
         })))
     }
 

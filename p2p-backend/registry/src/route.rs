@@ -42,7 +42,7 @@ use source::{SourceRequest, SourceResponse};
 use sources::Sources;
 pub use whole::WholeBlob;
 
-use crate::config::{BackendKind, Config};
+use crate::config::{self, BackendKind, Config};
 use crate::credentials::Credential;
 pub use crate::error::SourceError;
 use crate::http::{Pools, Timeouts};
@@ -149,7 +149,7 @@ type Reply = (SourceResponse, Arc<str>, bool);
 enum Backend {
     LocalFs(LocalFs),
     Memory(Memory),
-    Registry(Arc<Sources>),
+    Remote(Arc<Sources>),
 }
 
 impl fmt::Debug for Route {
@@ -167,9 +167,14 @@ impl From<Memory> for Route {
 impl Route {
     /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or contradictory.
     pub fn open(config: &Config, options: RouteOptions) -> Result<Self, SourceError> {
+        Self::to(&config.clone().into(), options)
+    }
+
+    /// Like [`Route::open`], for a backend of any type.
+    pub fn to(config: &config::Backend, options: RouteOptions) -> Result<Self, SourceError> {
         let backend = match config {
-            Config::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
-            Config::Registry(config) => Backend::Registry(Arc::new(Sources::open(config, &options)?)),
+            config::Backend::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
+            remote => Backend::Remote(Arc::new(Sources::open(remote, &options)?)),
         };
         Ok(Self::new(backend, options))
     }
@@ -194,7 +199,7 @@ impl Route {
         match &self.0.backend {
             Backend::LocalFs(_) => BackendKind::LocalFs,
             Backend::Memory(_) => BackendKind::Memory,
-            Backend::Registry(_) => BackendKind::Registry,
+            Backend::Remote(sources) => sources.kind,
         }
     }
 
@@ -208,25 +213,25 @@ impl Route {
         match &self.0.backend {
             Backend::LocalFs(local) => local.place().display().to_string(),
             Backend::Memory(_) => "memory".to_owned(),
-            Backend::Registry(sources) => sources.place.to_string(),
+            Backend::Remote(sources) => sources.place.to_string(),
         }
     }
 
-    /// Returns the host of its registry; none for local blobs.
+    /// Returns the host of its registry or store; none for local blobs.
     pub fn host(&self) -> Option<&str> {
-        if let Backend::Registry(sources) = &self.0.backend { Some(&sources.host) } else { None }
+        if let Backend::Remote(sources) = &self.0.backend { Some(&sources.host) } else { None }
     }
 
     /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
-        let Backend::Registry(sources) = &self.0.backend else { return false };
+        let Backend::Remote(sources) = &self.0.backend else { return false };
         let chosen = sources.choose(Avoid::Nothing);
         chosen.first().is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
     }
 
     /// Replaces the credential; reads in flight finish with the old one.
     pub fn set_credential(&self, credential: Credential) {
-        if let Backend::Registry(sources) = &self.0.backend {
+        if let Backend::Remote(sources) = &self.0.backend {
             sources.set_credential(credential);
         }
     }
@@ -320,7 +325,7 @@ impl Route {
         let (began, length) = (Instant::now(), request.length());
         let size = |size| (SourceResponse::Size(size), self.place().into(), false);
         let local = match (&self.0.backend, request) {
-            (Backend::Registry(sources), _) => {
+            (Backend::Remote(sources), _) => {
                 return self.read_with_retry(sources, blob, request, urgency, deadline).await;
             }
             (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
@@ -355,8 +360,14 @@ impl Route {
         Ok((SourceResponse::Bytes(bytes, false), self.place().into(), false))
     }
 
+    /// Returns the sources of a registry: only those have manifests and shared profiles.
+    fn registry(&self) -> Option<&Sources> {
+        let Backend::Remote(sources) = &self.0.backend else { return None };
+        (sources.kind == BackendKind::Registry).then_some(sources)
+    }
+
     fn uses_mirror(&self) -> bool {
-        let Backend::Registry(sources) = &self.0.backend else { return false };
+        let Backend::Remote(sources) = &self.0.backend else { return false };
         sources.choose(Avoid::Nothing).first().is_some_and(|source| source.is_mirror())
     }
 

@@ -2,7 +2,6 @@
 
 use std::io::Read as _;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -205,10 +204,10 @@ impl SourceClient {
         if request.url.origin() == self.url.origin() {
             let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
             sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
-                Some(Account::S3(key)) => key.sign(&request.method, &request.url, SystemTime::now()),
+                Some(Account::S3(key)) => key.sign(&request.method, &request.url),
                 Some(Account::Header(value)) => header(value),
                 None => match credential.authorization.as_ref().map(|value| (value, self.s3_key(value))) {
-                    Some((_, Some(key))) => key.sign(&request.method, &request.url, SystemTime::now()),
+                    Some((_, Some(key))) => key.sign(&request.method, &request.url),
                     Some((value, None)) => header(value),
                     None => HeaderMap::new(),
                 },

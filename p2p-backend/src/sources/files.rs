@@ -15,11 +15,13 @@ use super::request::Request;
 use super::source::{Resolved, Source};
 use crate::origin::Credential;
 
-/// The parameters with which S3, Google Cloud Storage, CloudFront and Azure sign a URL, and the beginnings of their names.
-const SIGNING: [&str; 20] = [
+/// The parameters with which S3, OSS, Google Cloud Storage, CloudFront and Azure sign a URL, and the beginnings of their names.
+const SIGNING: [&str; 22] = [
     "signature",
     "expires",
     "awsaccesskeyid",
+    "ossaccesskeyid",
+    "security-token",
     "googleaccessid",
     "key-pair-id",
     "policy",
@@ -38,7 +40,8 @@ const SIGNING: [&str; 20] = [
     "sks",
     "skv",
 ];
-const SIGNING_PREFIXES: [&str; 2] = ["x-amz-", "x-goog-"];
+const SIGNING_PREFIXES: [&str; 7] =
+    ["x-amz-", "x-goog-", "x-oss-signature", "x-oss-credential", "x-oss-date", "x-oss-expires", "x-oss-security-token"];
 
 pub(super) async fn answer(
     source: &Arc<Source>,

@@ -31,6 +31,7 @@ mod released;
 mod routes;
 mod server;
 mod sources;
+mod stores;
 mod swarm;
 mod tls;
 mod uploads;

@@ -6,15 +6,14 @@
 //! | `careless` | ignores `If-Match` |
 //! | `signed` | needs a Signature Version 4 of [`KEY_ID`], in `Authorization` or in the query |
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 
-use ring::hmac;
-
 use super::content::Content;
 use super::server::{Request, Response, Server, encode};
+use crate::stores::signature::{Signature, derive};
 
 /// The access key id of the bucket.
 pub const KEY_ID: &str = "AKIDEXAMPLE";
@@ -100,29 +99,9 @@ fn answer(request: &Request, file: Option<&(Content, String)>) -> Response {
 fn sign(time: &str, canonical_request: &str) -> String {
     let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", Content::of(canonical_request).sha256());
-    let step = |key: Vec<u8>, part: &str| {
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
-    };
-    hex::encode(scope.split('/').chain([text.as_str()]).fold(format!("AWS4{SECRET}").into_bytes(), step))
+    derive(&format!("AWS4{SECRET}"), scope.split('/').chain([text.as_str()]))
 }
 
 fn is_signed(request: &Request) -> Option<bool> {
-    let mut query: BTreeMap<_, _> = request.query().into_iter().collect();
-    let in_query = query.remove("X-Amz-Signature");
-    let field = |name: &str| match in_query {
-        Some(_) => query.get(&format!("X-Amz-{name}")).map(String::as_str),
-        None => request.header("authorization").split_once(&format!("{name}="))?.1.split(',').next(),
-    };
-    let (signature, time, payload) = match &in_query {
-        Some(signature) => (signature.as_str(), field("Date")?, "UNSIGNED-PAYLOAD"),
-        None => (field("Signature")?, request.header("x-amz-date"), request.header("x-amz-content-sha256")),
-    };
-    let names = field("SignedHeaders").filter(|names| names.contains("host") && !payload.is_empty())?;
-    let headers: String = names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
-    let pairs: Vec<_> =
-        query.iter().map(|(key, value)| format!("{key}={}", encode(value).replace('/', "%2F"))).collect();
-    let (method, path, pairs) = (&request.method, encode(&request.path()), pairs.join("&"));
-    let credential = format!("{KEY_ID}/{}/{REGION}/s3/aws4_request", time.get(..8)?);
-    let expected = sign(time, &format!("{method}\n{path}\n{pairs}\n{headers}\n{names}\n{payload}"));
-    Some(field("Credential")? == credential && signature == expected)
+    Signature::of(request).map(|it| it.key_id == KEY_ID && it.region == REGION && it.is_made_with(SECRET))
 }

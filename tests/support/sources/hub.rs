@@ -146,7 +146,7 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         "tree" => tree(request, name, commit, path, is_closed),
         _ if is_closed => error(refusal, "GatedRepo"),
         "paths-info" if request.method == "POST" => {
-            let asked = url::form_urlencoded::parse(request.body.as_bytes()).filter(|(key, _)| key == "paths");
+            let asked = url::form_urlencoded::parse(&request.body).filter(|(key, _)| key == "paths");
             json(asked.filter_map(|(_, path)| Some(entry(&path, commit.files.get(&*path)?, false))).collect())
         }
         "xet-read-token" => json(json!({"casUrl": cdn, "accessToken": "xet", "exp": 4_000_000_000_u64})),

@@ -18,7 +18,7 @@ pub struct Request {
     pub target: String,
     /// The process that sent it, if [`State::finds_callers`].
     pub caller: Option<u32>,
-    pub(super) body: String,
+    pub(crate) body: Arc<[u8]>,
     headers: HashMap<String, String>,
 }
 
@@ -35,14 +35,18 @@ impl Request {
         url::form_urlencoded::parse(escaped.as_bytes()).map(|(path, _)| path).collect()
     }
 
-    pub(super) fn query(&self) -> HashMap<String, String> {
+    pub(crate) fn header_names(&self) -> impl Iterator<Item = &str> {
+        self.headers.keys().map(String::as_str)
+    }
+
+    pub(crate) fn query(&self) -> HashMap<String, String> {
         let query = self.target.split_once('?').unwrap_or_default().1;
         url::form_urlencoded::parse(query.as_bytes()).into_owned().collect()
     }
 }
 
 /// Percent-encodes all but unreserved characters and `/`.
-pub(super) fn encode(path: &str) -> String {
+pub(crate) fn encode(path: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     path.bytes().map(|byte| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
 }
@@ -75,7 +79,7 @@ impl Response {
         Self::whole(status, Content::of(""))
     }
 
-    pub(super) fn whole(status: u16, body: Content) -> Self {
+    pub(crate) fn whole(status: u16, body: Content) -> Self {
         Self { status, headers: String::new(), range: 0..body.size, body, is_file: false, states_length: true }
     }
 
@@ -192,19 +196,24 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
     stream.set_nodelay(true)?;
     let (mut reader, mut known_caller) = (BufReader::new(stream), None);
     loop {
-        let (mut line, mut body) = (String::new(), String::new());
+        let (mut line, mut body) = (String::new(), Vec::new());
         reader.read_line(&mut line)?;
         let ([method, target, _], Some(state)) = (&line.split(' ').collect::<Vec<_>>()[..], state.upgrade()) else {
             return Ok(());
         };
         let headers = read_headers(&mut reader)?;
         let length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
-        reader.by_ref().take(length).read_to_string(&mut body)?;
+        reader.by_ref().take(length).read_to_end(&mut body)?;
         if known_caller.is_none() && state.lock().unwrap().finds_callers {
             known_caller = caller(stream)?;
         }
-        let request =
-            Request { method: (*method).into(), target: (*target).into(), caller: known_caller, body, headers };
+        let request = Request {
+            method: (*method).into(),
+            target: (*target).into(),
+            caller: known_caller,
+            body: body.into(),
+            headers,
+        };
         state.lock().unwrap().requests.push(request.clone());
         let fault = state.lock().unwrap().fault;
         let mut response = match fault {

@@ -45,7 +45,7 @@ impl Pools {
             return Ok(Http(pool));
         }
         let (options, contents) = key.clone();
-        let http = Http::new(options, &contents, self.is_public_only)?;
+        let http = Http::new(options, &contents, self.is_public_only, None)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

@@ -342,7 +342,10 @@ impl Client {
         digest: &str,
         request: &BlobRequest,
     ) -> Result<Call<'c>, RegistryError> {
-        let url = self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?)).await?;
+        let url = match self.objects() {
+            Some(objects) => objects.url(digest.strip_prefix("sha256:").unwrap_or(digest)),
+            None => self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?)).await?,
+        };
         let mut call = Call::new(method, url, repository, self.access());
         if request.range.is_none() && call.method == Method::GET {
             call.patience = Some(Duration::from_secs(self.0.whole_blob_timeout.load(Ordering::Relaxed)));

@@ -117,6 +117,9 @@ impl Client {
     /// Sends an authenticated request and answers challenges. Returns any response but a 401.
     #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+        if let Some(objects) = self.objects() {
+            return Box::pin(objects.call(self, call)).await;
+        }
         let (mut bare, mut renewed, mut without) = (false, false, false);
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
@@ -198,7 +201,7 @@ impl Client {
     }
 
     /// Sends a request unchanged, with an optional first-byte timeout.
-    pub(super) async fn send(&self, request: Request, timeout: Option<Duration>) -> Result<Response, RegistryError> {
+    pub(crate) async fn send(&self, request: Request, timeout: Option<Duration>) -> Result<Response, RegistryError> {
         self.0.traffic.count_request();
         let limit = timeout.unwrap_or(self.http().timeouts().first_byte);
         // Boxed: it would enlarge every caller's future, which is moved before it is polled.
@@ -282,15 +285,11 @@ impl Client {
             Method::HEAD => (Bytes::new(), true),
             _ => self.http().body(response).beginning(MAX_ERROR_BODY).await,
         };
-        RegistryError::Refused(Box::new(Refusal {
-            method: method.clone(),
-            url,
-            status,
-            retry_after,
-            challenges,
-            by_mirror,
-            body,
-        }))
+        let mut refusal = Refusal { method: method.clone(), url, status, retry_after, challenges, by_mirror, body };
+        if self.objects().is_some() {
+            crate::store::summarize(&mut refusal);
+        }
+        RegistryError::Refused(Box::new(refusal))
     }
 
     /// Returns the response if its status is one of `wanted`.

@@ -52,7 +52,7 @@ impl Route {
         let failure = match &self.0.backend {
             Backend::LocalFs(local) => return local.size(blob).await.map(drop),
             Backend::Memory(memory) => return memory.size(blob).await.map(drop),
-            Backend::Registry(sources) => match sources.confirm(blob, deadline).await {
+            Backend::Remote(sources) => match sources.confirm(blob, deadline).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => failure,
             },
@@ -63,7 +63,7 @@ impl Route {
     /// Returns the sorted stored ranges of `blob` that the first healthy mirror has on its disk; none if it does not say within 1 s.
     #[doc(hidden)]
     pub async fn mirrored(&self, blob: &BlobId) -> Vec<Range<u64>> {
-        let Backend::Registry(sources) = &self.0.backend else { return Vec::new() };
+        let Backend::Remote(sources) = &self.0.backend else { return Vec::new() };
         let is_healthy_mirror = |source: &Arc<Source>| source.is_mirror() && source.down_since().is_none();
         let Some(mirror) = sources.choose(Avoid::Nothing).into_iter().find(is_healthy_mirror) else {
             return Vec::new();
@@ -94,6 +94,7 @@ impl Sources {
             };
             let failures = errors.map(|error| match (&error, error.status().map(|status| status.as_u16())) {
                 (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
+                _ if crate::store::is_denial(&error) => Failure::Denied(error),
                 (_, Some(404 | 410)) => Failure::Missing(error),
                 _ => Failure::Unavailable(error),
             });

@@ -2,7 +2,7 @@
 
 use oci_spec::image::ImageIndex;
 
-use super::{Avoid, Backend, Route};
+use super::{Avoid, Route};
 use crate::registry::{Client, Manifest, RegistryError};
 
 impl Route {
@@ -22,7 +22,7 @@ impl Route {
         &self,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
-        let Backend::Registry(sources) = &self.0.backend else { return Ok(None) };
+        let Some(sources) = self.registry() else { return Ok(None) };
         let mut outcome = Ok(None);
         for source in sources.choose(Avoid::Nothing) {
             outcome = ask(source.client.clone(), sources.repository.clone()).await.map(Some);

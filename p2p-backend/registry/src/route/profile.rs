@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use nydus_rafs::BlobId;
 
-use super::{Avoid, Backend, Route};
+use super::{Avoid, Route};
 use crate::registry::head::MAX_PROFILE;
 use crate::registry::{Access, Call, RegistryError, name};
 
@@ -24,7 +24,7 @@ impl Route {
     }
 
     async fn exchange_profile(&self, blob: &BlobId, body: Option<Bytes>) -> Result<Option<Bytes>, RegistryError> {
-        let Backend::Registry(sources) = &self.0.backend else { return Ok(None) };
+        let Some(sources) = self.registry() else { return Ok(None) };
         let mut healthy = sources.choose(Avoid::Nothing).into_iter().filter(|source| source.down_since().is_none());
         let Some(mirror) = healthy.find(|source| source.kind == super::source::Kind::Mirror) else { return Ok(None) };
         let (client, method) = (&mirror.client, if body.is_some() { Method::PUT } else { Method::GET });

@@ -19,6 +19,7 @@ use crate::error::Failure;
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
+use crate::store;
 
 /// The pause after a 429 without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -108,7 +109,7 @@ pub(super) enum Kind {
     Origin,
 }
 
-/// A mirror, proxy or registry.
+/// A mirror, proxy, registry or object store.
 pub(super) struct Source {
     pub(super) kind: Kind,
     pub(super) name: Arc<str>,
@@ -217,6 +218,7 @@ impl Source {
             }
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),
+            _ if store::is_slow_down(error) => {}
             // A mirror's 5xx usually concerns its upstream; it costs no time, and the next source is tried anyway.
             _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
@@ -236,6 +238,7 @@ impl Source {
         }
         match (error, status.map(|status| status.as_u16())) {
             (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => RetryAction::Stop(Failure::Denied),
+            _ if store::is_denial(error) => RetryAction::Stop(Failure::Denied),
             (_, Some(404 | 410)) => RetryAction::Stop(Failure::Missing),
             (RegistryError::Http(HttpError::Untrusted { .. }), _) => RetryAction::Stop(Failure::Unavailable),
             (RegistryError::Http(error), _) if error.is_without_tls() => RetryAction::Stop(Failure::Unavailable),
@@ -255,9 +258,18 @@ impl Source {
             (RegistryError::Refused(refusal), Some(502)) => {
                 refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\"")
             }
+            // It has no such source, or the object is missing, which the store then reports.
+            (_, Some(404)) => self.client.objects().is_some(),
             _ => false,
         };
-        if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
+        if refused && self.client.objects().is_some() {
+            if !self.logged_refusal.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    source = %self.name, %error,
+                    "a mirror refuses this bucket and reads skip it; `host` must be the route of a source with the bucket's URL"
+                );
+            }
+        } else if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 source = %self.name, %error,
                 "a mirror refuses this repository and reads skip it; let the mirror serve its registry"

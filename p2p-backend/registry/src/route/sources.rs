@@ -1,4 +1,4 @@
-//! The sources of one repository: its mirrors or its proxy, and the registry itself.
+//! The sources of one repository or bucket: its mirrors or its proxy, and the registry or store itself.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,10 +12,11 @@ use super::health::Health;
 use super::renewal::Renewal;
 use super::source::{Common, Kind, Source};
 use super::{Avoid, RouteOptions, SourceError};
-use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
+use crate::config::{Backend, BackendKind, Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
-use crate::http::{Proxy, Timeouts, Tls, is_loopback};
+use crate::http::{Proxy, is_loopback};
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, lock};
+use crate::store::Objects;
 
 /// The registry is probed as often as mirrors are by default.
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,6 +27,7 @@ const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
 
 /// The sources of one repository's blobs.
 pub(super) struct Sources {
+    pub(super) kind: BackendKind,
     /// The registry and repository, for messages.
     pub(super) place: Arc<str>,
     pub(super) host: String,
@@ -42,25 +44,23 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub(super) fn open(config: &Registry, route: &RouteOptions) -> Result<Self, SourceError> {
-        let refuse = SourceError::Config;
-        let wrong = |key: &str, error: &dyn std::fmt::Display| {
-            SourceError::Config(format!("backend `registry`: `{key}`: {error}"))
+    pub(super) fn open(backend: &Backend, route: &RouteOptions) -> Result<Self, SourceError> {
+        let (refuse, kind) = (SourceError::Config, backend.kind().name());
+        let wrong = |key: &str, error: &dyn std::fmt::Display| refuse(format!("backend `{kind}`: `{key}`: {error}"));
+        let objects = Objects::of(backend).map_err(|(key, why)| wrong(key, &why))?;
+        let config = &match backend {
+            Backend::Registry(registry) => Registry::clone(registry),
+            other => other.store().map(crate::config::Store::connection).unwrap_or_default(),
         };
         for (key, value) in [("host", &config.host), ("repo", &config.repo)] {
-            if value.is_empty() {
+            if value.is_empty() && objects.is_none() {
                 return Err(refuse(format!("backend `registry` needs `{key}`: a snapshotter fills it in per image")));
             }
         }
         if !config.mirrors.is_empty() && !config.proxy.url.is_empty() {
-            return Err(refuse("backend `registry` has both `mirrors` and `proxy`: remove one of them".to_owned()));
+            return Err(refuse(format!("backend `{kind}` has both `mirrors` and `proxy`: remove one of them")));
         }
-        let seconds = |value: Option<u64>| value.map(Duration::from_secs);
-        let lowered = |limits: Timeouts| limits.lowered(seconds(config.connect_timeout), seconds(config.timeout));
-        let tls = Tls {
-            skip_verify: config.skip_verify,
-            ca_cert_files: config.ca_cert_files.iter().map(Into::into).collect(),
-        };
+        let (lowered, tls) = (|limits| config.lowered(limits), config.tls());
         let credential = match route.credential.clone() {
             Some(credential) => credential,
             None => configured_credential(config).map_err(|error| wrong("auth", &error))?,
@@ -85,7 +85,11 @@ impl Sources {
             pools: route.pools.clone(),
             ..ClientOptions::default()
         };
-        let origin = Client::new(&config.host, options.clone()).map_err(|error| wrong("host", &error))?;
+        let origin = match &objects {
+            Some(objects) => Client::of_store(objects.clone(), options.clone())
+                .map_err(|error| refuse(format!("backend `{kind}`: {error}")))?,
+            None => Client::new(&config.host, options.clone()).map_err(|error| wrong("host", &error))?,
+        };
         let common = Arc::new(Common { used: Mutex::new(Instant::now()), revived: Notify::new() });
         let mut all = Vec::new();
         for (index, mirror) in
@@ -126,18 +130,25 @@ impl Sources {
                 common: Arc::clone(&common),
             }));
         }
-        let place: Arc<str> = format!("registry {}, repository {}", config.host, config.repo).into();
+        let (place, host) = match &objects {
+            Some(objects) => (objects.place.clone(), origin.host().to_owned()),
+            None => {
+                (format!("{}{}, repository {}", crate::error::REGISTRY, config.host, config.repo), config.host.clone())
+            }
+        };
         let in_force: Vec<&str> = all.iter().filter(|source| source.is_mirror()).map(|source| &*source.name).collect();
         if in_force.is_empty() {
-            tracing::debug!(registry = %config.host, repo = %config.repo, "blobs come from the registry itself");
+            tracing::debug!(registry = %host, repo = %config.repo, "blobs come from the registry itself");
         } else {
             let mirrors = in_force.join(", ");
-            tracing::info!(registry = %config.host, repo = %config.repo, "mirrors in force, in this order: {mirrors}");
+            tracing::info!(registry = %host, repo = %config.repo, "mirrors in force, in this order: {mirrors}");
         }
-        let renewal = route.renewal.clone().map(Renewal::new);
+        // A store has no pull credential.
+        let renewal = route.renewal.clone().filter(|_| objects.is_none()).map(Renewal::new);
         Ok(Self {
-            place,
-            host: config.host.clone(),
+            kind: backend.kind(),
+            place: place.into(),
+            host,
             repository: config.repo.clone(),
             all,
             origin,
@@ -252,7 +263,7 @@ fn open_mirror(
     let url = mirror.url().map_err(|error| format!("`host`: {error}"))?;
     options.scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
     options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
-    if !options.headers.contains_key("x-dragonfly-registry") {
+    if !options.headers.contains_key("x-dragonfly-registry") && origin.objects().is_none() {
         let scheme = if config.scheme == "http" { "http" } else { "https" };
         let registry =
             HeaderValue::try_from(format!("{scheme}://{}", origin.host())).map_err(|error| error.to_string())?;
@@ -260,8 +271,11 @@ fn open_mirror(
     }
     let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
     let authority = crate::http::authority(&url);
-    let client = origin.mirror(&authority, options).map_err(|error| error.to_string())?;
-    client.enable_mark();
+    let client = match origin.objects() {
+        Some(objects) => Client::of_store(objects.through(url.clone()), options),
+        None => origin.mirror(&authority, options).inspect(Client::enable_mark),
+    };
+    let client = client.map_err(|error| error.to_string())?;
     Ok(Source {
         kind: Kind::Mirror,
         name: format!("{}://{authority}", url.scheme()).into(),
@@ -291,7 +305,16 @@ fn open_proxy(
     };
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
     let options = ClientOptions { proxy: Proxy::Url(parsed.to_string()), scheme, ..options };
-    let client = origin.mirror(origin.host(), options).map_err(|error| error.to_string())?;
+    let client = match origin.objects().cloned() {
+        Some(mut objects) => {
+            if *use_http {
+                objects.root.set_scheme("http").map_err(|()| "`use_http` cannot be applied".to_owned())?;
+            }
+            Client::of_store(objects, options)
+        }
+        None => origin.mirror(origin.host(), options),
+    };
+    let client = client.map_err(|error| error.to_string())?;
     Ok(Source {
         kind: Kind::Proxy,
         name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),

@@ -12,7 +12,7 @@ const MAX_BLOBS: usize = 8;
 impl Route {
     /// Prepares the first reads of `blobs`, given with their stored sizes. It tries once, and a failure counts against no source.
     pub async fn warm_up(&self, mut blobs: Vec<(BlobId, u64)>) {
-        let Backend::Registry(sources) = &self.0.backend else { return };
+        let Backend::Remote(sources) = &self.0.backend else { return };
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else { return };
         blobs.sort_by_key(|(_, size)| *size);
         let (request, blobs) = if source.is_mirror() {

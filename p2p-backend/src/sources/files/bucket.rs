@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::Method;
 use nydus_registry::control::collections::MAX_FILES;
+use nydus_registry::store::elements;
 
 use crate::origin::Credential;
 use crate::sources::client::Outgoing;
@@ -59,13 +60,4 @@ impl Source {
             }
         }
     }
-}
-
-/// Returns the texts of the XML elements of a name.
-fn elements(xml: &str, name: &str) -> impl Iterator<Item = String> {
-    const ENTITIES: [(&str, &str); 5] =
-        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")];
-    let starts: Vec<&str> = xml.split(&format!("<{name}>")).skip(1).collect();
-    let texts = starts.into_iter().filter_map(|rest| rest.split('<').next());
-    texts.map(|text| ENTITIES.iter().fold(text.to_owned(), |text, (entity, plain)| text.replace(entity, plain)))
 }

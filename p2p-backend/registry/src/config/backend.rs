@@ -1,0 +1,160 @@
+//! The backends of all types. The released [`Config`] cannot gain a variant, and converts into [`Backend`].
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{BackendKind, Config, ConfigError, LocalFs, Mirror, Proxy, Registry, read, unknown_keys};
+
+/// A blob backend and its settings.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(tag = "type", content = "config", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Backend {
+    /// Plain files in a directory.
+    LocalFs(LocalFs),
+    /// An OCI registry.
+    Registry(Box<Registry>),
+    /// A bucket of Amazon S3, or of a server with its API.
+    S3(Box<Store>),
+    /// A bucket of Alibaba Cloud OSS.
+    Oss(Box<Store>),
+    /// An HTTP server that has each blob under its id.
+    #[serde(rename = "http-proxy")]
+    HttpProxy(Box<Store>),
+}
+
+impl Backend {
+    /// Parses a backend section from its type and its table.
+    pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
+        match BackendKind::parse(kind)? {
+            BackendKind::S3 => read(kind, table).map(Self::S3),
+            BackendKind::Oss => read(kind, table).map(Self::Oss),
+            BackendKind::HttpProxy => read(kind, table).map(Self::HttpProxy),
+            _ => Config::from_parts(kind, table).map(Self::from),
+        }
+    }
+
+    /// Returns its type.
+    pub fn kind(&self) -> BackendKind {
+        match self {
+            Self::LocalFs(_) => BackendKind::LocalFs,
+            Self::Registry(_) => BackendKind::Registry,
+            Self::S3(_) => BackendKind::S3,
+            Self::Oss(_) => BackendKind::Oss,
+            Self::HttpProxy(_) => BackendKind::HttpProxy,
+        }
+    }
+
+    /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
+    pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
+        unknown_keys(self, table)
+    }
+
+    /// Returns the settings of an object store.
+    pub fn store(&self) -> Option<&Store> {
+        match self {
+            Self::S3(store) | Self::Oss(store) | Self::HttpProxy(store) => Some(store),
+            Self::LocalFs(_) | Self::Registry(_) => None,
+        }
+    }
+
+    /// Returns the CA files of a remote backend.
+    pub fn ca_cert_files(&self) -> &[String] {
+        match self {
+            Self::Registry(registry) => &registry.ca_cert_files,
+            other => other.store().map_or(&[], |store| &store.ca_cert_files),
+        }
+    }
+
+    /// Replaces the CA files of a remote backend.
+    pub fn set_ca_cert_files(&mut self, files: Vec<String>) {
+        match self {
+            Self::Registry(registry) => registry.ca_cert_files = files,
+            Self::S3(store) | Self::Oss(store) | Self::HttpProxy(store) => store.ca_cert_files = files,
+            Self::LocalFs(_) => {}
+        }
+    }
+}
+
+impl From<Config> for Backend {
+    fn from(config: Config) -> Self {
+        match config {
+            Config::LocalFs(local) => Self::LocalFs(local),
+            Config::Registry(registry) => Self::Registry(registry),
+        }
+    }
+}
+
+impl TryFrom<Backend> for Config {
+    type Error = ConfigError;
+
+    fn try_from(backend: Backend) -> Result<Self, ConfigError> {
+        match backend {
+            Backend::LocalFs(local) => Ok(Self::LocalFs(local)),
+            Backend::Registry(registry) => Ok(Self::Registry(registry)),
+            other => Err(ConfigError::Unsupported(other.kind().name().to_owned())),
+        }
+    }
+}
+
+/// An object store: a bucket, or the server of `http-proxy`. Times are in seconds.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Store {
+    /// `http` or `https`, the default. A scheme in `endpoint` wins.
+    pub scheme: String,
+    /// `host[:port]`, without the bucket. For S3 the default is Amazon's endpoint of `region`.
+    pub endpoint: String,
+    /// Required for S3. For OSS it selects signature version 4.
+    pub region: String,
+    /// The bucket.
+    pub bucket_name: String,
+    /// Precedes the blob id in an object's key.
+    pub object_prefix: String,
+    /// If empty, S3 uses the credential chain of AWS, and OSS is read anonymously.
+    pub access_key_id: String,
+    /// The secret of that key.
+    pub access_key_secret: String,
+    /// The token of a temporary key.
+    pub session_token: String,
+    /// For `http-proxy`: a URL, or the path of a unix socket.
+    pub addr: String,
+    /// For `http-proxy`: the directory of the blobs below that URL.
+    pub path: String,
+    /// Disables certificate verification.
+    pub skip_verify: bool,
+    /// PEM files with CAs to trust besides the system's.
+    pub ca_cert_files: Vec<String>,
+    /// Lowers the first-byte timeout.
+    pub timeout: Option<u64>,
+    /// Lowers the connect timeout.
+    pub connect_timeout: Option<u64>,
+    /// The retries of a [`Bucket`](crate::store::Bucket)'s request. A route retries until its deadline.
+    pub retry_limit: Option<u64>,
+    /// A proxy in front of the store.
+    pub proxy: Proxy,
+    /// Mirrors, tried in order before the store. The path of a mirror's `host` stands for the root of the bucket.
+    pub mirrors: Vec<Mirror>,
+}
+
+impl Store {
+    /// Returns the settings that it shares with a registry.
+    pub(crate) fn connection(&self) -> Registry {
+        let Self { skip_verify, ca_cert_files, timeout, connect_timeout, proxy, mirrors, .. } = self.clone();
+        Registry { skip_verify, ca_cert_files, timeout, connect_timeout, proxy, mirrors, ..Registry::default() }
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store")
+            .field("bucket_name", &self.bucket_name)
+            .field("object_prefix", &self.object_prefix)
+            .field("proxy", &self.proxy)
+            .field("mirrors", &self.mirrors)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,142 @@
+//! Uploads a file: in one request, or in parts. S3 and OSS have the same protocol for both.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_rafs::Algorithm;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::bucket::{PARALLEL, Remote, StoreError, read_range};
+use super::{elements, refusal};
+use crate::http::loggable;
+use crate::registry::{Access, Call, Refusal, RegistryError};
+
+/// The size of a part, unless that would give more than [`MAX_PARTS`].
+const PART: u64 = 16 << 20;
+/// The limit of both services.
+const MAX_PARTS: u64 = 10_000;
+/// A response may take this long, and a second for each [`SLOWEST`] bytes of the request.
+const PATIENCE: Duration = Duration::from_secs(60);
+const SLOWEST: u64 = 32 << 10;
+const MAX_ANSWER: usize = 64 << 10;
+
+impl Remote {
+    pub(super) async fn upload(
+        &self,
+        name: &str,
+        file: &Path,
+        size: u64,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StoreError> {
+        let failed = |error| self.failed("write", name, error);
+        if size <= PART {
+            let body = read_range(file, 0..size).await?;
+            return self.request(Method::PUT, name, "", body).await.map(|_| progress(size)).map_err(failed);
+        }
+        let (_, answer) = self.request(Method::POST, name, "uploads", Bytes::new()).await.map_err(failed)?;
+        let id = elements(&answer, "UploadId").next().ok_or_else(|| failed(self.without(name, "an `UploadId`")))?;
+        let upload = format!("uploadId={}", utf8_percent_encode(&id, NON_ALPHANUMERIC));
+        let outcome = self.upload_parts(name, &upload, file, size, progress).await;
+        if outcome.is_err()
+            && let Err(error) = self.request_once(Method::DELETE, name, &upload, Bytes::new()).await
+        {
+            tracing::warn!(%error, "cannot abort the upload of {name}; its parts stay until a lifecycle rule removes them");
+        }
+        outcome
+    }
+
+    async fn upload_parts(
+        &self,
+        name: &str,
+        upload: &str,
+        file: &Path,
+        size: u64,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StoreError> {
+        let failed = |error| self.failed("write", name, error);
+        let part = PART.max(size.div_ceil(MAX_PARTS));
+        let put = |number: u64| async move {
+            let body = read_range(file, (number - 1) * part..size.min(number * part)).await?;
+            let (length, query) = (body.len() as u64, format!("partNumber={number}&{upload}"));
+            let (headers, _) = self.request(Method::PUT, name, &query, body).await.map_err(failed)?;
+            let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok());
+            let tag = tag.ok_or_else(|| failed(self.without(name, "an `ETag`")))?;
+            progress(length);
+            let tag = tag.replace('&', "&amp;").replace('<', "&lt;");
+            Ok::<_, StoreError>(format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>"))
+        };
+        let parts: String =
+            futures::stream::iter(1..=size.div_ceil(part)).map(put).buffered(PARALLEL).try_collect().await?;
+        let list = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
+        match self.request(Method::POST, name, upload, list.into()).await {
+            Ok((_, answer)) if answer.contains("<CompleteMultipartUploadResult") => Ok(()),
+            Ok(_) => Err(failed(self.without(name, "a `CompleteMultipartUploadResult`"))),
+            // An attempt whose response was lost has completed it.
+            Err(error) if refusal::has_code(&error, "NoSuchUpload") => {
+                let stored = self.size(name).await.map_err(failed)?;
+                if stored == Some(size) { Ok(()) } else { Err(failed(error)) }
+            }
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    fn without(&self, name: &str, what: &str) -> RegistryError {
+        RegistryError::Form { url: loggable(&self.objects.url(name)), reason: format!("without {what}") }
+    }
+
+    async fn request(&self, method: Method, name: &str, query: &str, body: Bytes) -> Result<Answer, RegistryError> {
+        self.retried(|| self.request_once(method.clone(), name, query, body.clone())).await
+    }
+
+    async fn request_once(
+        &self,
+        method: Method,
+        name: &str,
+        query: &str,
+        body: Bytes,
+    ) -> Result<Answer, RegistryError> {
+        let mut url = self.objects.url(name);
+        url.set_query(Some(query).filter(|query| !query.is_empty()));
+        let mut call = Call::new(method, url, "", Access::Push);
+        let kind = if call.method == Method::POST && !body.is_empty() {
+            "application/xml"
+        } else {
+            "application/octet-stream"
+        };
+        call.own_headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        if self.objects.is_s3() {
+            // The store rejects a body that has changed on its way.
+            let sum = HeaderValue::try_from(Algorithm::Sha256.digest(&body).to_string());
+            call.own_headers.insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
+        }
+        call.headers.insert(CONTENT_LENGTH, body.len().into());
+        call.patience = Some(PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST));
+        call.body = Some(body);
+        let response = self.client.call(&call).await?;
+        let response = self.client.expect(&call.method, response, &[StatusCode::OK, StatusCode::NO_CONTENT]).await?;
+        let (headers, url) = (response.headers().clone(), loggable(&call.url));
+        let mut answer = self.client.http().body(response);
+        // S3 sends the status before it joins the parts, and reports a failure of that in the body.
+        answer.stall = PATIENCE;
+        let (body, is_whole) = answer.beginning(MAX_ANSWER).await;
+        let text = String::from_utf8_lossy(&body).into_owned();
+        if text.contains("<Error>") {
+            let (method, status) = (call.method, StatusCode::INTERNAL_SERVER_ERROR);
+            let mut refusal =
+                Refusal { method, url, status, retry_after: None, challenges: Vec::new(), by_mirror: false, body };
+            refusal::summarize(&mut refusal);
+            return Err(RegistryError::Refused(Box::new(refusal)));
+        }
+        if !is_whole {
+            return Err(RegistryError::Form { url, reason: "with an incomplete or oversized body".to_owned() });
+        }
+        Ok((headers, text))
+    }
+}
+
+/// The headers and the body of a response.
+type Answer = (HeaderMap, String);
