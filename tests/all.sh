@@ -14,6 +14,8 @@ git archive d2a6b1c | tar -x -C "$released/source"
 cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd --bin nydus-p2p
 export SHOAL_RELEASED=$released/debug/nydusd SHOAL_RELEASED_MIRROR=$released/debug/nydus-p2p
 
+PATH=$PATH:$(tests/setup.sh s3)
+
 outcome=green
 RUSTC_WORKSPACE_WRAPPER="$PWD/tests/lint.sh" SHOAL_ALL=1 \
   cargo test --workspace --locked --tests --no-fail-fast -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED

@@ -2,8 +2,20 @@
 # Installs the missing Debian 12 packages for building, testing and the demo. Needs root only if some are missing.
 #
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
-# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients).
+# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients). `setup.sh s3` installs conda-forge's SeaweedFS there instead,
+# unless `weed` is on PATH, and prints the program's directory.
 set -euo pipefail
+
+if [ "${1:-}" = s3 ]; then
+  server=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/seaweedfs
+  weed=$(command -v weed || echo "$server/bin/weed")
+  if [ ! -x "$weed" ]; then
+    command -v micromamba >/dev/null || { echo "setup: install micromamba, or put SeaweedFS's weed on PATH" >&2; exit 1; }
+    micromamba create -y -q -p "$server" --override-channels -c conda-forge seaweedfs=4.18 >&2
+  fi
+  dirname "$weed"
+  exit 0
+fi
 
 if [ "${1:-}" = clients ]; then
   "$0"

@@ -16,6 +16,7 @@ use crate::daemon::Daemon;
 use crate::fetch::{FetchPriority, ReadError};
 use crate::fuse::Session;
 use crate::fuse::namespace::Changed;
+use crate::instance::{AnySpec, Instance, Spec};
 use crate::reader::{BlobReader, Store};
 
 pub(crate) mod api {
@@ -193,6 +194,19 @@ impl Daemon {
     #[deprecated(note = "use `confirm_takeover`")]
     pub fn confirm_succession(&self) {
         self.confirm_takeover();
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl Instance {
+    #[deprecated(note = "use `description`: here an object store appears as a registry without settings")]
+    pub fn spec(&self) -> &Spec {
+        self.released_spec.get_or_init(|| {
+            let AnySpec { mountpoint, source, config, prefetch_files } = self.description().clone();
+            let blank = |_| nydus_registry::Config::Registry(Box::default());
+            let config = config.map(|backend| backend.try_into().unwrap_or_else(blank));
+            Box::new(Spec { mountpoint, source, config, prefetch_files })
+        })
     }
 }
 

@@ -12,11 +12,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nydus_registry::{input, text};
+use nydus_registry::{Backend, input, text};
 use serde_json::{Value, json};
 
 mod document;
 mod extensions;
+mod fscache;
 mod registry;
 mod schema;
 pub mod template;
@@ -96,7 +97,7 @@ impl Dialect {
 pub enum CacheKind {
     /// Plain files in a directory (`blobcache`, `filecache`).
     Files,
-    /// The kernel's cachefiles (`fscache`); not supported.
+    /// The kernel's cachefiles (`fscache`); not supported. A [`Template`] for upstream's fscache mode gets [`CacheKind::Files`].
     Fscache,
     /// No cache (`dummycache` or empty): chunks are fetched for each read.
     None,
@@ -164,15 +165,15 @@ impl Prefetch {
     pub const REFUSED: Self = Self { threads: 0, ..Self::OFF };
 }
 
-/// The configuration of one mounted image.
+/// The configuration of one mounted image. The released type of its backend has no object stores; [`AnyConfig`] has.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config {
+pub struct Config<B = nydus_registry::Config> {
     /// The dialect of the document.
     pub dialect: Dialect,
     /// Identifies the instance in the cache metrics.
     pub id: String,
     /// The source of blobs.
-    pub backend: nydus_registry::Config,
+    pub backend: B,
     /// Passed through and not used.
     pub external_backends: Vec<Value>,
     /// The chunk cache.
@@ -183,16 +184,29 @@ pub struct Config {
     pub read_deadline: Duration,
 }
 
+/// A configuration with a backend of any type.
+pub type AnyConfig = Config<Backend>;
+
 /// A configuration and the unknown keys of its document.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Parsed {
+pub struct Parsed<B = nydus_registry::Config> {
     /// The configuration.
-    pub config: Config,
+    pub config: Config<B>,
     /// Paths of the unknown keys.
     pub ignored: Vec<String>,
 }
 
-impl Parsed {
+impl Parsed<Backend> {
+    /// Fails for an object store.
+    fn released(self) -> Result<Parsed, ConfigError> {
+        let key = if self.config.dialect == Dialect::V1 { "device.backend.type" } else { "backend.type" };
+        let backend = nydus_registry::Config::try_from(self.config.backend.clone());
+        let backend = backend.map_err(|error| ConfigError::key(key, error.to_string()))?;
+        Ok(Parsed { config: self.config.map(|_| backend), ignored: self.ignored })
+    }
+}
+
+impl<B> Parsed<B> {
     /// Logs a warning for each ignored key. The store warns about disabled verification.
     pub fn warn(&self) {
         for key in &self.ignored {
@@ -204,8 +218,13 @@ impl Parsed {
     }
 }
 
-/// Parses a document of any dialect.
+/// Like [`parse_any`], but refuses an object store.
 pub fn parse(text: &str) -> Result<Parsed, ConfigError> {
+    parse_any(text)?.released()
+}
+
+/// Parses a document of any dialect.
+pub fn parse_any(text: &str) -> Result<Parsed<Backend>, ConfigError> {
     document::resolve(&to_value(text)?)
 }
 
@@ -249,7 +268,15 @@ impl Config {
             "cache": {"type": "filecache", "filecache": {"work_dir": dir}},
             "rafs": {"mode": "direct"},
         });
-        Ok(document::resolve(&document)?.config)
+        Ok(document::resolve(&document)?.released()?.config)
+    }
+}
+
+impl<B: Clone + Into<Backend>> Config<B> {
+    /// Converts its backend.
+    pub fn map<T>(self, convert: impl FnOnce(B) -> T) -> Config<T> {
+        let Self { dialect, id, backend, external_backends, cache, rafs, read_deadline } = self;
+        Config { dialect, id, backend: convert(backend), external_backends, cache, rafs, read_deadline }
     }
 
     /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed read-ahead once
@@ -260,8 +287,8 @@ impl Config {
 
     /// Checks what only a mount needs: the backend's location and a supported cache.
     pub fn ready_to_mount(&self) -> Result<(), ConfigError> {
-        match &self.backend {
-            nydus_registry::Config::Registry(registry) => {
+        match self.backend.clone().into() {
+            Backend::Registry(registry) => {
                 for (key, value) in [("host", &registry.host), ("repo", &registry.repo)] {
                     if value.is_empty() {
                         let key = self.dialect.backend_key("registry", key);
@@ -272,12 +299,12 @@ impl Config {
                     }
                 }
             }
-            nydus_registry::Config::LocalFs(local) => {
-                if local.dir.is_empty() && local.blob_file.is_empty() {
-                    let key = self.dialect.backend_key("localfs", "dir");
-                    return Err(ConfigError::key(key, "is missing: give `dir` or `blob_file`"));
-                }
+            Backend::LocalFs(local) if local.dir.is_empty() && local.blob_file.is_empty() => {
+                let key = self.dialect.backend_key("localfs", "dir");
+                return Err(ConfigError::key(key, "is missing: give `dir` or `blob_file`"));
             }
+            // A store was checked with its document.
+            _ => {}
         }
         let (kind, files) = match self.dialect {
             Dialect::V1 => ("device.cache.type", "device.cache.config"),
@@ -313,11 +340,11 @@ impl Config {
     }
 
     fn backend_table(&self) -> Value {
-        serde_json::to_value(&self.backend).unwrap_or_default()["config"].take()
+        serde_json::to_value(self.backend.clone().into()).unwrap_or_default()["config"].take()
     }
 
     fn with_backend(&self, table: Value) -> Value {
-        let kind = self.backend.kind();
+        let kind = self.backend.clone().into().kind().name();
         let mut tables = json!({
             "type": kind, "localdisk": null, "localfs": null, "oss": null, "s3": null, "registry": null,
             "http-proxy": null,
@@ -381,8 +408,10 @@ fn hide_secrets(value: &mut Value) {
         Value::Object(map) => {
             map.retain(|key, _| !matches!(key.as_str(), "auth" | "registry_token" | "Authorization" | "authorization"));
             for (key, value) in map.iter_mut() {
-                if matches!(key.as_str(), "access_key_id" | "access_key_secret") {
+                if matches!(key.as_str(), "access_key_id" | "access_key_secret" | "session_token") {
                     *value = Value::String(String::new());
+                } else if let ("url", Value::String(url)) = (key.as_str(), &mut *value) {
+                    *url = text::without_userinfo(url).into_owned();
                 } else {
                     hide_secrets(value);
                 }

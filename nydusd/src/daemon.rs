@@ -337,7 +337,7 @@ impl Daemon {
                 backend_type: "Rafs".to_owned(),
                 mountpoint: instance.mountpoint().to_owned(),
                 mounted_time: Timestamp::from(instance.mounted_at()).api().to_string(),
-                config: instance.spec().config.echo(),
+                config: instance.description().config.echo(),
             };
             (instance.mountpoint().to_owned(), info)
         };

@@ -10,7 +10,7 @@ use std::time::{Instant, SystemTime};
 
 use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
-use nydus_registry::{Credential, CredentialSource, Route, RouteOptions};
+use nydus_registry::{Backend, Credential, CredentialSource, Route, RouteOptions};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -46,21 +46,32 @@ mod timer;
 
 /// The description of a mount.
 #[derive(Debug, Clone)]
-pub struct Spec {
+pub struct Spec<B = nydus_registry::Config> {
     /// The path below the daemon's FUSE mount.
     pub mountpoint: String,
     /// The bootstrap, or a blob that holds one.
     pub source: PathBuf,
     /// Backend, cache and prefetch settings.
-    pub config: Config,
+    pub config: Config<B>,
     /// Replaces the image's prefetch table.
     pub prefetch_files: Option<Vec<String>>,
+}
+
+/// The description of a mount with a backend of any type.
+pub type AnySpec = Spec<Backend>;
+
+impl From<Spec> for AnySpec {
+    fn from(Spec { mountpoint, source, config, prefetch_files }: Spec) -> Self {
+        Self { mountpoint, source, config: config.map(Into::into), prefetch_files }
+    }
 }
 
 /// One mounted image.
 #[derive(Debug)]
 pub struct Instance {
-    spec: Spec,
+    spec: AnySpec,
+    /// For [`Self::spec`].
+    pub(crate) released_spec: OnceLock<Box<Spec>>,
     extensions: Extensions,
     summary: Summary,
     residency: Residency,
@@ -95,12 +106,12 @@ impl Instance {
         pools: Pools,
         renewal: Option<CredentialSource>,
     ) -> Result<Self, InstanceError> {
-        Self::open_from(spec, None, store, events, pools, renewal)
+        Self::open_from(spec.into(), None, store, events, pools, renewal)
     }
 
     /// As [`Self::open`]. With the summary of a previous daemon, the bootstrap is read only when it is needed.
     pub(crate) fn open_from(
-        spec: Spec,
+        spec: AnySpec,
         summary: Option<Summary>,
         store: &Store,
         events: Arc<EventLog>,
@@ -121,7 +132,7 @@ impl Instance {
         let deadline = spec.config.request_deadline();
         let options = RouteOptions { deadline, pools, renewal, ..RouteOptions::default() };
         let route =
-            Route::open(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
+            Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
         let reading = Options {
             deadline: spec.config.request_deadline(),
             amplify: spec.config.rafs.batch_size,
@@ -150,6 +161,7 @@ impl Instance {
             pinned: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             saved_spec: OnceLock::new(),
+            released_spec: OnceLock::new(),
             extensions: Extensions::default(),
             spec,
         })
@@ -161,7 +173,7 @@ impl Instance {
     }
 
     /// Sets the original spec of an image that was opened with substitutes.
-    pub(crate) fn described_as(mut self, spec: Spec) -> Self {
+    pub(crate) fn described_as(mut self, spec: AnySpec) -> Self {
         self.spec = spec;
         self
     }
@@ -364,7 +376,7 @@ impl Instance {
     }
 
     /// Returns the description of the mount.
-    pub fn spec(&self) -> &Spec {
+    pub fn description(&self) -> &AnySpec {
         &self.spec
     }
 

@@ -13,7 +13,7 @@ use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
-use nydusd::instance::Spec;
+use nydusd::instance::AnySpec;
 use nydusd::{crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -231,7 +231,7 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
 }
 
 /// Returns the image that the command line mounts.
-fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
+fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, config::Extensions)>> {
     let (global, fuse) = (&invocation.global, &invocation.fuse);
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
@@ -248,9 +248,11 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config
                 template.set_backend("auth", auth);
             }
             extensions = template.extensions();
-            template.resolve().with_context(|| format!("could not use {}", path.display()))?
+            template.resolve_any().with_context(|| format!("could not use {}", path.display()))?
         }
-        (None, Some(dir)) => config::Parsed { config: config::Config::localfs(dir)?, ignored: Vec::new() },
+        (None, Some(dir)) => {
+            config::Parsed { config: config::Config::localfs(dir)?.map(Into::into), ignored: Vec::new() }
+        }
         (None, None) => bail!("both --config and --localfs-dir are missing"),
     };
     parsed.warn();
@@ -263,5 +265,5 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config
         }
     };
     let mountpoint = fuse.virtual_mountpoint.clone();
-    Ok(Some((Spec { mountpoint, source: bootstrap.clone(), config: parsed.config, prefetch_files }, extensions)))
+    Ok(Some((AnySpec { mountpoint, source: bootstrap.clone(), config: parsed.config, prefetch_files }, extensions)))
 }

@@ -29,13 +29,13 @@ pub struct Cli {
     /// Template of nydusd's configuration, JSON [default: /etc/nydus/nydusd-config.json]
     #[arg(long, alias = "config-path", value_name = "FILE")]
     pub nydusd_config: Option<PathBuf>,
-    /// Ignored
+    /// The mount helper of enable_nydus_overlayfs [default: nydus-overlayfs on the PATH of containerd]
     #[arg(long, value_name = "FILE")]
     pub nydus_overlayfs_path: Option<PathBuf>,
     /// One nydusd for all images (shared) or for each (dedicated) [default: shared]
     #[arg(long, value_name = "MODE")]
     pub daemon_mode: Option<String>,
-    /// File system driver; only fusedev is supported
+    /// File system driver; fscache is served like fusedev
     #[arg(long, value_name = "DRIVER")]
     pub fs_driver: Option<String>,
     /// trace, debug, info, warn or error [default: info]

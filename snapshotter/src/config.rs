@@ -144,6 +144,8 @@ pub struct Settings {
     pub(crate) mirror: PathBuf,
     /// Whether the mirror is offered containerd's content store.
     pub(crate) shares_content: bool,
+    /// The program that mounts the overlays on lazy images, if any.
+    pub(crate) helper: Option<String>,
 }
 
 impl From<Config> for Settings {
@@ -157,6 +159,7 @@ impl From<Config> for Settings {
             plain: plain::Options::default(),
             mirror: MIRROR_DIR.into(),
             shares_content: true,
+            helper: None,
         }
     }
 }
@@ -200,9 +203,6 @@ impl Config {
 
     fn resolve(cli: &Cli, table: Table) -> Result<(Settings, Vec<String>), ConfigError> {
         let (keys, mut warnings) = Keys::check(table)?;
-        if cli.nydus_overlayfs_path.is_some() {
-            warnings.push("flag --nydus-overlayfs-path has no effect yet".into());
-        }
         let path = |flag: &Option<PathBuf>, key: &str, default: &str| {
             flag.clone().unwrap_or_else(|| keys.text(key).unwrap_or(default).into())
         };
@@ -213,13 +213,20 @@ impl Config {
         let fs_driver = cli.fs_driver.as_deref().or(keys.text("daemon.fs_driver")).unwrap_or("fusedev");
         match fs_driver {
             "fusedev" => {}
-            "fscache" | "blockdev" | "nodev" | "proxy" => {
+            "fscache" => warnings.push(
+                "fs_driver \"fscache\": the kernel's fscache is not used, and one shared nydusd serves the images \
+                 through FUSE; set \"fusedev\" to silence this"
+                    .into(),
+            ),
+            "blockdev" | "nodev" | "proxy" => {
                 return Err(value("fs_driver", format!("{fs_driver:?} is not supported yet: use \"fusedev\"")));
             }
             other => return Err(value("fs_driver", format!("unknown value {other:?}: use \"fusedev\""))),
         }
         let mode = match cli.daemon_mode.as_deref().or(keys.text("daemon_mode")) {
             None | Some("shared") => Mode::Shared,
+            // As upstream.
+            Some("dedicated" | "multiple") if fs_driver == "fscache" => Mode::Shared,
             Some("dedicated" | "multiple") => Mode::Dedicated,
             Some("none") => {
                 return Err(value("daemon_mode", "\"none\" is not supported yet: use \"shared\" or \"dedicated\""));
@@ -325,8 +332,11 @@ impl Config {
         };
         let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
         let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
+        let helper = path(&cli.nydus_overlayfs_path, "snapshot.nydus_overlayfs_path", "nydus-overlayfs");
+        let helper =
+            (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true)).then(|| helper_name(&helper)).transpose()?;
         Ok((
-            Settings { config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content },
+            Settings { config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content, helper },
             warnings,
         ))
     }
@@ -378,6 +388,14 @@ fn parse_level(text: &str) -> Option<tracing::Level> {
         "fatal" | "panic" => Some(tracing::Level::ERROR),
         other => other.parse().ok(),
     }
+}
+
+/// Checks the mount helper's path, which containerd joins to the source with `#`, and `mount.fuse` hands to a shell.
+fn helper_name(path: &Path) -> Result<String, ConfigError> {
+    let is_plain = |text: &&str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte));
+    let name = path.to_str().filter(is_plain).filter(|text| path.is_absolute() || !text.contains('/'));
+    let why = "must be a program's name or absolute path, of letters, digits and `/._-+`";
+    name.map(str::to_owned).ok_or_else(|| value("snapshot.nydus_overlayfs_path", why))
 }
 
 fn value(key: impl Into<String>, why: impl Into<String>) -> ConfigError {

@@ -52,7 +52,7 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings { mut config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content } =
+    let Settings { mut config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content, helper } =
         settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
@@ -74,7 +74,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
         );
     }
-    for key in template.resolve().context("reading the nydusd template")?.ignored {
+    for key in template.resolve_any().context("reading the nydusd template")?.ignored {
         tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
     }
     let nydusd = nydusd(&config)?;
@@ -142,6 +142,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         config.estargz.then_some(indexer),
     );
     snapshots.set_plain(plain);
+    helper.inspect(|program| snapshots.set_helper(program));
     snapshots.wait_for_removals(sync_remove);
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };

@@ -7,6 +7,7 @@ pub mod cache;
 mod directories;
 pub mod estargz;
 pub mod filter;
+mod helper;
 mod imports;
 mod lower;
 pub mod mounts;
@@ -63,6 +64,8 @@ struct Inner {
     /// If `None`, eStargz layers are unpacked.
     indexer: Option<Indexer>,
     plain: OnceLock<Arc<PlainImages>>,
+    /// The type of mounts on lazy images, if it is not `overlay`.
+    helper: OnceLock<&'static str>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
@@ -84,7 +87,7 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (plain, walks, removal_lock, sync_remove) = Default::default();
+        let (plain, helper, walks, removal_lock, sync_remove) = Default::default();
         let inner = Inner {
             meta,
             layout,
@@ -94,6 +97,7 @@ impl Snapshots {
             cache,
             indexer,
             plain,
+            helper,
             walks,
             removal_lock,
             sync_remove,
@@ -103,6 +107,12 @@ impl Snapshots {
 
     pub(crate) fn set_plain(&self, plain: Arc<PlainImages>) {
         self.inner.plain.get_or_init(|| plain);
+    }
+
+    /// Has `program` mount the overlays on lazy images.
+    pub(crate) fn set_helper(&self, program: &str) {
+        // Leaked once, because the released `Mount` has a static type.
+        self.inner.helper.get_or_init(|| format!("fuse.{program}").leak());
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
@@ -179,7 +189,7 @@ impl Snapshots {
                 made
             })?;
             inner.daemons.containers_changed();
-            Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
+            inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
         .await
     }
@@ -205,7 +215,7 @@ impl Snapshots {
             inner.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
-            Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
+            inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
         .await
     }
@@ -421,14 +431,18 @@ impl Inner {
         Ok(root != (0, 0) && found.is_ok_and(|found| (found.uid(), found.gid()) == root))
     }
 
-    fn mounts(&self, record: &Record, layer: &Layer, chain: &Chain, image: Option<&Lower>) -> Vec<Mount> {
+    fn mounts(&self, record: &Record, layer: &Layer, chain: &Chain, image: Option<&Lower>) -> Result<Vec<Mount>> {
         let subject = Subject {
             id: record.id,
             kind: record.kind,
             volatile: layer.volatile || self.always_volatile,
             id_map: layer.id_map.as_ref(),
         };
-        mounts::on(subject, &chain.local, image, &self.layout, self.overlay)
+        let mut mounts = mounts::on(subject, &chain.local, image, &self.layout, self.overlay);
+        if let Some((kind, id)) = self.helper.get().zip(chain.image.filter(|_| image.is_some())) {
+            mounts.iter_mut().try_for_each(|mount| self.through_helper(mount, kind, record.id, id))?;
+        }
+        Ok(mounts)
     }
 
     fn walk(&self, id: u64) -> Result<Usage> {

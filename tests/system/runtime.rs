@@ -12,3 +12,4 @@ mod ownership;
 mod programs;
 mod sources;
 mod startup_prefetch;
+mod stores;

@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_registry::Backend;
 use nydus_registry::text::without_value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -57,7 +58,7 @@ impl KeyNames {
     }
 }
 
-pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
+pub(super) fn resolve(document: &Value) -> Result<Parsed<Backend>, ConfigError> {
     let Value::Object(map) = document else {
         return Err(ConfigError::Unrecognised);
     };
@@ -76,14 +77,14 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
             "type",
-            "belongs to an fscache configuration, which is not supported: use a configuration with `device`",
+            "belongs to an fscache configuration, which a mount request cannot have: use a configuration with `device`",
         )),
         (None, None) => Err(ConfigError::Unrecognised),
     }
 }
 
 /// Validates every value; errors use the key names of `dialect`.
-fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
+fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed<Backend>, ConfigError> {
     if given.version != 2 {
         return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
     }
@@ -227,8 +228,7 @@ fn backend(
     table: &Value,
     at: &str,
     ignored: &mut Vec<String>,
-) -> Result<nydus_registry::Config, ConfigError> {
-    use nydus_registry::Config as Backend;
+) -> Result<Backend, ConfigError> {
     if !table.is_object() {
         return Err(ConfigError::key(at, "is not a table of backend keys"));
     }
@@ -236,10 +236,17 @@ fn backend(
     let backend = match kind {
         "localfs" => Backend::LocalFs(deserialize_at(table, at)?),
         "registry" => Backend::Registry(deserialize_at(table, at)?),
+        "s3" => Backend::S3(deserialize_at(table, at)?),
+        "oss" => Backend::Oss(deserialize_at(table, at)?),
+        "http-proxy" => Backend::HttpProxy(deserialize_at(table, at)?),
         _ => Backend::from_parts(kind, table.clone()).map_err(|error| ConfigError::key(kind_key, error.to_string()))?,
     };
     if let Backend::Registry(registry) = &backend {
         registry::check(registry, at)?;
+    }
+    nydus_registry::store::check(&backend).map_err(|(key, why)| ConfigError::key(join(at, key), why))?;
+    if let Some(store) = backend.store() {
+        registry::check_mirrors(&store.mirrors, at)?;
     }
     ignored.extend(backend.unknown_keys(table).into_iter().map(|key| join(at, &key)));
     Ok(backend)

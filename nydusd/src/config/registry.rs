@@ -2,7 +2,7 @@
 //!
 //! Empty values are checked at mount time: a template has no host and no repository yet.
 
-use nydus_registry::config::Registry;
+use nydus_registry::config::{Mirror, Registry};
 use nydus_registry::text::without_userinfo;
 
 use super::ConfigError;
@@ -25,7 +25,11 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     if !registry.repo.is_empty() && !is_repository(&registry.repo) {
         return wrong("repo", &registry.repo, "a repository: write `namespace/name`, without tag and digest");
     }
-    for (index, mirror) in registry.mirrors.iter().enumerate() {
+    check_mirrors(&registry.mirrors, at)
+}
+
+pub(super) fn check_mirrors(mirrors: &[Mirror], at: &str) -> Result<(), ConfigError> {
+    for (index, mirror) in mirrors.iter().enumerate() {
         let key = |key: &str| format!("{at}.mirrors[{index}].{key}");
         mirror.url().map_err(|why| ConfigError::key(key("host"), why))?;
         mirror.ping().map_err(|why| ConfigError::key(key("ping_url"), why))?;

@@ -4,10 +4,10 @@
 
 use std::path::Path;
 
-use nydus_registry::BackendKind;
+use nydus_registry::{Backend, BackendKind};
 use serde_json::{Map, Value, json};
 
-use super::{Config, ConfigError, Dialect, Parsed, document, read, to_value};
+use super::{Config, ConfigError, Dialect, Parsed, document, fscache, read, to_value};
 
 /// A document of either dialect. Cheap enough to clone per image.
 #[derive(Debug, Clone, PartialEq)]
@@ -17,9 +17,14 @@ pub struct Template {
 }
 
 impl Template {
-    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing.
+    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing. A template for fscache becomes version 1.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let document = to_value(text)?;
+        if fscache::is_template(&document) {
+            let document = fscache::convert(&document)?;
+            document::resolve(&document).map_err(fscache::renamed)?;
+            return Ok(Self { dialect: Dialect::V1, document });
+        }
         let dialect = document::resolve(&document)?.config.dialect;
         Ok(Self { dialect, document })
     }
@@ -29,12 +34,17 @@ impl Template {
         Self::parse(&read(path)?)
     }
 
-    /// Returns the current configuration and its unknown keys.
+    /// Like [`Template::resolve_any`], but refuses an object store.
     pub fn resolve(&self) -> Result<Parsed, ConfigError> {
+        self.resolve_any()?.released()
+    }
+
+    /// Returns the current configuration and its unknown keys.
+    pub fn resolve_any(&self) -> Result<Parsed<Backend>, ConfigError> {
         document::resolve(&self.document)
     }
 
-    /// Returns the current configuration, or an error if it is not ready to mount.
+    /// Returns the current configuration, or an error if it is not ready to mount or has an object store.
     pub fn config(&self) -> Result<Config, ConfigError> {
         let config = self.resolve()?.config;
         config.ready_to_mount()?;
@@ -54,6 +64,25 @@ impl Template {
     /// Returns the type of the backend; `None` if it is not supported.
     pub fn backend_type(&self) -> Option<BackendKind> {
         BackendKind::parse(self.backend_kind()).ok()
+    }
+
+    /// Returns whether the blobs are in an object store.
+    pub fn has_store(&self) -> bool {
+        matches!(self.backend_type(), Some(BackendKind::S3 | BackendKind::Oss | BackendKind::HttpProxy))
+    }
+
+    /// Returns the template with a `registry` backend in place of an object store. Only version 2 can have a table for it.
+    #[must_use]
+    pub fn without_store(mut self) -> Self {
+        match self.dialect {
+            _ if !self.has_store() => {}
+            Dialect::V1 => self.document["device"]["backend"] = json!({"type": "registry", "config": {}}),
+            Dialect::V2 => {
+                self.document["backend"] =
+                    json!({"type": "registry", "registry": self.document["backend"]["registry"]});
+            }
+        }
+        self
     }
 
     /// Returns the type of the backend as written.

@@ -10,9 +10,9 @@ use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT, lock};
 use crate::api::erofs::{ErofsRequest, ErofsState};
 use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
-use crate::config::{self, CacheKind, Config, Extensions};
+use crate::config::{self, AnyConfig, CacheKind, Extensions};
 use crate::fuse::namespace::{TreeError, components};
-use crate::instance::{Instance, InstanceError, Spec, Summary};
+use crate::instance::{AnySpec, Instance, InstanceError, Spec, Summary};
 use crate::reader::Store;
 
 impl Daemon {
@@ -32,8 +32,8 @@ impl Daemon {
     }
 
     /// As [`Daemon::mount`], with Shoal-specific settings.
-    pub fn mount_with(&self, spec: Spec, extensions: Extensions) -> Result<(), DaemonError> {
-        let instance = self.open(spec, extensions)?;
+    pub fn mount_with(&self, spec: impl Into<AnySpec>, extensions: Extensions) -> Result<(), DaemonError> {
+        let instance = self.open(spec.into(), extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
         self.enforce_cache_limits();
         instance.announce();
@@ -79,7 +79,7 @@ impl Daemon {
         Ok(instance.mount_erofs(request.target).await)
     }
 
-    pub(super) fn open(&self, spec: Spec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
+    pub(super) fn open(&self, spec: AnySpec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
         if let Some(limits) = extensions.cache_limits {
@@ -88,12 +88,17 @@ impl Daemon {
         Ok(Arc::new(self.open_in(spec, None, &store)?.with(extensions)))
     }
 
-    pub(super) fn open_in(&self, spec: Spec, summary: Option<Summary>, store: &Store) -> Result<Instance, DaemonError> {
+    pub(super) fn open_in(
+        &self,
+        spec: AnySpec,
+        summary: Option<Summary>,
+        store: &Store,
+    ) -> Result<Instance, DaemonError> {
         let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
         let (events, pools) = (self.0.events.clone(), self.0.pools.clone());
         let instance =
             Instance::open_from(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
-        lock(&self.0.certificates).save(&instance.spec().config);
+        lock(&self.0.certificates).save(&instance.description().config);
         Ok(instance)
     }
 
@@ -113,7 +118,7 @@ impl Daemon {
     }
 
     /// Returns the store of a cache directory, shared by all images that use it.
-    pub(super) fn store(&self, config: &Config) -> Result<Store, DaemonError> {
+    pub(super) fn store(&self, config: &AnyConfig) -> Result<Store, DaemonError> {
         let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
         if config.cache.kind == CacheKind::None {
             return Ok(Store::without_files(verify, self.0.runtime.clone()));
@@ -170,13 +175,13 @@ impl Drop for MountpointGuard<'_> {
 }
 
 /// Parses a mount request.
-fn spec(mountpoint: &str, request: &MountRequest) -> Result<(Spec, Extensions), DaemonError> {
+fn spec(mountpoint: &str, request: &MountRequest) -> Result<(AnySpec, Extensions), DaemonError> {
     match request.fs_type.as_str() {
         "rafs" => {}
         "passthrough" | "passthroughfs" | "passthrough_fs" => return Err(DaemonError::Passthrough),
         other => return Err(DaemonError::FsType(other.to_owned())),
     }
-    let parsed = config::parse(&request.config).map_err(InstanceError::from)?;
+    let parsed = config::parse_any(&request.config).map_err(InstanceError::from)?;
     parsed.warn();
     let spec = Spec {
         mountpoint: mountpoint.to_owned(),

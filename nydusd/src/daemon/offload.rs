@@ -8,11 +8,11 @@ use nydus_registry::offload::{Listing, Name, PIECE, Request};
 
 use super::Daemon;
 use crate::cache::CachedBlob;
-use crate::instance::{Instance, Spec};
+use crate::instance::{AnySpec, Instance};
 
 impl Daemon {
     /// Returns `spec` with the socket announced to the mirrors of this machine, and listens if there is one.
-    pub(super) fn offering_cache(&self, spec: &Spec) -> Spec {
+    pub(super) fn offering_cache(&self, spec: &AnySpec) -> AnySpec {
         let (name, mut spec) = (Name::of(&self.0.settings.session.mountpoint), spec.clone());
         if name.announce(&mut spec.config.backend) {
             let daemon = Arc::downgrade(&self.0);

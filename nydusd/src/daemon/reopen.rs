@@ -14,7 +14,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nydus_registry::input;
 
 use super::{Daemon, DaemonError, lock};
-use crate::config::Config;
+use crate::config::AnyConfig;
 use crate::fuse::inodes::MountIndex;
 use crate::fuse::namespace::saved::Image;
 use crate::instance::{Instance, InstanceError};
@@ -36,8 +36,8 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Saves the CA files of an opened image.
-    pub(super) fn save(&mut self, config: &Config) {
-        for path in ca_files(config).iter().filter(|path| !path.starts_with(COPY_PREFIX)) {
+    pub(super) fn save(&mut self, config: &AnyConfig) {
+        for path in config.backend.ca_cert_files().iter().filter(|path| !path.starts_with(COPY_PREFIX)) {
             match input::read(path.as_ref(), input::MAX_LIST) {
                 Ok(pem) => drop(self.contents.insert(path.clone(), String::from_utf8_lossy(&pem).into_owned())),
                 Err(error) => tracing::debug!(path, %error, "cannot keep a CA file for a successor"),
@@ -54,13 +54,6 @@ impl Certificates {
             self.copies.insert(path.to_owned(), copy);
         }
         Ok(format!("{COPY_PREFIX}{}", self.copies[path].as_raw_fd()))
-    }
-}
-
-fn ca_files(config: &Config) -> &[String] {
-    match &config.backend {
-        nydus_registry::Config::Registry(registry) => &registry.ca_cert_files,
-        nydus_registry::Config::LocalFs(_) => &[],
     }
 }
 
@@ -134,7 +127,7 @@ impl Daemon {
             // Fails early, without reading the bootstrap, if something is still missing.
             let (spec, _) = old.image.saved_spec()?.spec()?;
             self.store(&spec.config)?;
-            for path in ca_files(&spec.config) {
+            for path in spec.config.backend.ca_cert_files() {
                 lock(&self.0.certificates).copy(path).map(drop).or_else(|_| std::fs::metadata(path).map(drop))?;
             }
         }
@@ -172,23 +165,24 @@ impl Daemon {
         let error = match self.open_in(spec.clone(), summary.clone(), &store) {
             Ok(instance) => return Ok((inherited(instance), complete)),
             Err(DaemonError::Instance(error))
-                if matches!(*error, InstanceError::Backend(_)) && !ca_files(&spec.config).is_empty() =>
+                if matches!(*error, InstanceError::Backend(_)) && !spec.config.backend.ca_cert_files().is_empty() =>
             {
                 error
             }
             Err(error) => return Err(error.into()),
         };
         let mut substitute = spec.clone();
-        if let nydus_registry::Config::Registry(registry) = &mut substitute.config.backend {
-            let copy = |path: &String| {
-                let copy = lock(&self.0.certificates).copy(path).ok();
-                let instead = if copy.is_some() { "using its saved copy" } else { "serving the image without it" };
-                tracing::warn!(mountpoint, path, %error, "cannot use a CA file; {instead}");
-                complete &= copy.is_some();
-                copy
-            };
-            registry.ca_cert_files = registry.ca_cert_files.iter().filter_map(copy).collect();
-        }
+        let copy = |path: &String| {
+            let copy = lock(&self.0.certificates).copy(path).ok();
+            let instead = if copy.is_some() { "using its saved copy" } else { "serving the image without it" };
+            tracing::warn!(mountpoint, path, %error, "cannot use a CA file; {instead}");
+            complete &= copy.is_some();
+            copy
+        };
+        substitute
+            .config
+            .backend
+            .set_ca_cert_files(spec.config.backend.ca_cert_files().iter().filter_map(copy).collect());
         Ok((inherited(self.open_in(substitute, summary, &store)?.described_as(spec)), complete))
     }
 }

@@ -196,7 +196,7 @@ impl Daemon {
         let mode = self.state().session.as_ref().map_or(self.0.settings.session.mode, |session| session.mode());
         self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
-            let slowest = table.images().map(|image| image.spec().config.request_deadline().as_millis()).max();
+            let slowest = table.images().map(|image| image.description().config.request_deadline().as_millis()).max();
             requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
             let certificates = lock(&daemon.certificates).contents.clone();

@@ -6,10 +6,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Spec, Summary};
+use super::{AnySpec, Summary};
 use crate::config::{self, ConfigError, Extensions};
 
-/// A serializable [`Spec`]. Contains the configuration's secrets.
+/// A serializable [`AnySpec`]. Contains the configuration's secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedSpec {
     mountpoint: String,
@@ -40,7 +40,7 @@ pub(crate) struct Progress {
 }
 
 impl SavedSpec {
-    pub(super) fn of(spec: &Spec, extensions: Extensions, summary: &Summary) -> Self {
+    pub(super) fn of(spec: &AnySpec, extensions: Extensions, summary: &Summary) -> Self {
         Self {
             mountpoint: spec.mountpoint.clone(),
             source: spec.source.as_os_str().as_bytes().to_vec(),
@@ -51,11 +51,11 @@ impl SavedSpec {
         }
     }
 
-    pub(crate) fn spec(self) -> Result<(Spec, Extensions), ConfigError> {
-        let spec = Spec {
+    pub(crate) fn spec(self) -> Result<(AnySpec, Extensions), ConfigError> {
+        let spec = AnySpec {
             mountpoint: self.mountpoint,
             source: OsString::from_vec(self.source).into(),
-            config: config::parse(&self.config.to_string())?.config,
+            config: config::parse_any(&self.config.to_string())?.config,
             prefetch_files: self.prefetch_files,
         };
         Ok((spec, self.extensions))

@@ -89,13 +89,13 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
 pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let by_id = |instance: &Instance| {
         // Upstream's key is the configuration's id; a snapshotter may also use the mountpoint.
-        Some(instance.spec().config.id.as_str()) == id || Some(instance.mountpoint()) == id
+        Some(instance.description().config.id.as_str()) == id || Some(instance.mountpoint()) == id
     };
     let instance = find_image(daemon, "BlobcacheMetrics", by_id, id.is_some())?;
     let store = instance.store();
     let counters = store.counters();
     let (began, ended) = (counters.prefetch_began.get(), counters.prefetch_ended.get());
-    let prefetch = instance.spec().config.rafs.prefetch;
+    let prefetch = instance.description().config.rafs.prefetch;
     Reply::json(&CacheMetrics {
         underlying_files: instance.file_names().collect(),
         store_path: store.dir().to_string_lossy().into_owned(),

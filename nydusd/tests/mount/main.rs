@@ -16,6 +16,7 @@ mod readers;
 mod registry;
 mod signals;
 mod stalls;
+mod stores;
 
 use std::fs::File;
 use std::io::Read;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 
-use crate::config::Config;
+use crate::config::Backend;
 use crate::http::is_loopback;
 use crate::input;
 
@@ -110,8 +110,8 @@ impl Name {
     }
 
     /// Has it sent to the mirrors of `backend` that are on this machine; returns whether there is one.
-    pub fn announce(self, backend: &mut Config) -> bool {
-        let Config::Registry(registry) = backend else { return false };
+    pub fn announce(self, backend: &mut Backend) -> bool {
+        let Backend::Registry(registry) = backend else { return false };
         let local = registry.mirrors.iter_mut().filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
         local.map(|mirror| mirror.headers.insert(HEADER.to_owned(), self.0.to_string())).count() > 0
     }

@@ -1,6 +1,7 @@
 //! Models, packages and files through `nydus-p2p` with default settings, from mocks, read by real clients and by raw requests.
 
 mod access;
+mod buckets;
 mod cluster;
 mod files;
 mod hub;

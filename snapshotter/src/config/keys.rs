@@ -27,7 +27,6 @@ use Type::{Amount, Bool, Int, Text};
 
 const UNSUPPORTED: &str = "it is not supported yet and has no effect";
 const ROTATION: &str = "this log is not rotated by the program: use logrotate or log_to_stdout";
-const NO_VM: &str = "mounts for virtual machines are not supported yet: set it to false";
 
 const KEYS: &[(&str, Type, Support)] = &[
     ("version", Int, Supported),
@@ -88,9 +87,9 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("remote.auth.credential_provider_config", Text, Supported),
     ("remote.auth.credential_provider_bin_dir", Text, Supported),
     ("remote.auth.credential_renewal_interval", Text, Ignored("credentials are renewed when a registry rejects them")),
-    ("snapshot.enable_nydus_overlayfs", Bool, Rejected(NO_VM)),
-    ("snapshot.nydus_overlayfs_path", Text, Ignored(UNSUPPORTED)),
-    ("snapshot.enable_kata_volume", Bool, Rejected(NO_VM)),
+    ("snapshot.enable_nydus_overlayfs", Bool, Supported),
+    ("snapshot.nydus_overlayfs_path", Text, Supported),
+    ("snapshot.enable_kata_volume", Bool, Rejected("Kata volumes are not supported: set it to false")),
     ("snapshot.sync_remove", Bool, Supported),
     ("snapshot.enable_overlayfs_volatile", Bool, Supported),
     ("cache_manager.disable", Bool, Ignored("upstream ignores it too")),

@@ -61,11 +61,11 @@ fn invalid_value_error_names_key() {
         ("root = \"/with:colon\"", "root"),
         ("daemon_mode = \"none\"", "daemon_mode"),
         ("daemon_mode = \"many\"", "daemon_mode"),
-        ("[daemon]\nfs_driver = \"fscache\"", "fs_driver"),
+        ("[daemon]\nfs_driver = \"blockdev\"", "fs_driver"),
         ("[daemon]\nthreads_number = 5000", "daemon.threads_number"),
         ("[daemon]\nrecover_policy = \"pray\"", "daemon.recover_policy"),
         ("[snapshot]\nenable_kata_volume = true", "snapshot.enable_kata_volume"),
-        ("[snapshot]\nenable_nydus_overlayfs = true", "snapshot.enable_nydus_overlayfs"),
+        ("[snapshot]\nenable_nydus_overlayfs = true\nnydus_overlayfs_path = \"/a b\"", "snapshot.nydus_overlayfs_path"),
         ("[image]\nvalidate_signature = true", "image.validate_signature"),
         ("[experimental.tarfs]\nenable_tarfs = true", "experimental.tarfs.enable_tarfs"),
     ];

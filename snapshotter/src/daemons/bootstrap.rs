@@ -15,7 +15,7 @@ const PATHS: [&str; 2] = [PATH, "image.boot"];
 const V6_MAGIC_OFFSET: usize = 1024;
 const V6_MAGIC: [u8; 4] = 0xE0F5_E1E2_u32.to_le_bytes();
 
-const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
+pub(crate) const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
 /// The size of a v6 bootstrap is a multiple of this.
 const V6_BLOCK_SIZE: u64 = 4096;

@@ -57,7 +57,7 @@ impl ServeError {
         move |source| Self::Io { doing, path, source }
     }
 
-    pub(super) fn status(&self, image: u64) -> SnapshotError {
+    pub(crate) fn status(&self, image: u64) -> SnapshotError {
         let text = format!("image of snapshot {image}: {self}");
         match self {
             Self::Start { .. } | Self::Dead { .. } => SnapshotError::Unavailable(text),

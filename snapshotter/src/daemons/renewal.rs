@@ -61,7 +61,9 @@ impl Inner {
                 }
             }
         }
-        Ok(Some(json!({ "type": template.backend_kind(), "config": template.backend_table() })))
+        // nydusd asks only for pull credentials, so the key of a store is not handed out.
+        let table = template.backend_table().filter(|_| !template.has_store()).cloned().unwrap_or_else(|| json!({}));
+        Ok(Some(json!({ "type": template.backend_kind(), "config": table })))
     }
 
     /// Returns the image that the daemon `name` has at `mountpoint`.

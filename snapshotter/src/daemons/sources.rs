@@ -1,5 +1,5 @@
 //! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
-//! store.
+//! store. If the template names an object store, that repository is one of them.
 //!
 //! nydusd requests them when a read fails or stalls. They are in no configuration file, so a running container also gains sources that
 //! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
@@ -81,7 +81,7 @@ impl Daemons {
 impl Inner {
     /// Returns the backend sections of an image's other sources, the local one first.
     pub(super) async fn alternatives(self: &Arc<Self>, record: Record) -> Result<Vec<Value>> {
-        if self.template.backend_type() != Some(BackendKind::Registry) {
+        if !self.template.backend_type().is_some_and(BackendKind::is_remote) {
             return Ok(Vec::new());
         }
         self.repositories.refresh().await;
@@ -107,7 +107,7 @@ impl Inner {
     /// Returns the repositories of an image, except the one that it is mounted with.
     fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
         let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
-        let mounted = mounted.as_ref().map(name_of);
+        let mounted = mounted.as_ref().map(name_of).filter(|_| !self.template.has_store());
         let mut layers = vec![record.clone()];
         let indexed = labels::content(&record.labels) == Content::Indexed;
         if indexed {
@@ -139,7 +139,7 @@ impl Inner {
     }
 
     fn template_for(&self, repository: &Reference) -> Template {
-        let mut template = self.template.clone();
+        let mut template = self.template.clone().without_store();
         template::set_repository(&mut template, repository, self.settings.skip_verify);
         template
     }

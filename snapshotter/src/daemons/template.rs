@@ -111,7 +111,7 @@ pub fn fill(
         let earlier = earlier.filter(|before| foreign.as_ref() != Some(&credential_fields(before)));
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }
-    template.config()?;
+    template.resolve_any()?.config.ready_to_mount()?;
     Ok(ImageConfig { text: template.to_json(), image: layer.image })
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn set_repository(
 /// Returns the template with its backend replaced by a `localfs` backend with this table.
 pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Template, ConfigureError> {
     let mut document = template.document().clone();
-    match template.resolve()?.config.dialect {
+    match template.resolve_any()?.config.dialect {
         Dialect::V1 => document["device"]["backend"] = json!({"type": "localfs", "config": table}),
         Dialect::V2 => document["backend"] = json!({"type": "localfs", "localfs": table}),
     }

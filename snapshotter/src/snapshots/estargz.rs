@@ -157,9 +157,9 @@ impl Indexer {
     async fn fetch(&self, table: &Toc, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
         let filled =
             template::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
-        let config = nydusd::config::parse(&filled.text)?.config;
+        let config = nydusd::config::parse_any(&filled.text)?.config;
         let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
-        let route = Route::open(&config.backend, options)?;
+        let route = Route::to(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
         let size = route.size(&blob).await?;
         let tail_at = size.saturating_sub(TAIL_SIZE);

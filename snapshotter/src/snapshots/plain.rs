@@ -192,10 +192,10 @@ impl PlainImages {
             let earlier = instance.map(|instance| layout.image_config(&instance.daemon, instance.id));
             let Indexer { template, work_dir, skip_verify, keychain, .. } = tools;
             let filled = template::fill(template, 0, &labels, &work_dir, skip_verify, &keychain, earlier.as_deref())?;
-            Ok(nydusd::config::parse(&filled.text)?.config)
+            Ok(nydusd::config::parse_any(&filled.text)?.config)
         });
         let options = RouteOptions { deadline, prefetch_deadline: deadline, ..RouteOptions::default() };
-        Ok(Route::open(&config.await?.backend, options)?)
+        Ok(Route::to(&config.await?.backend, options)?)
     }
 }
 

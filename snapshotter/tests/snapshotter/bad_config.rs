@@ -46,7 +46,7 @@ fn invalid_config_fails_without_side_effects() {
         ("version = 1\nuid = \"me\"", &[], &["config.toml", "uid", "a number"]),
         ("version = 1\nroot = \"here\"", &[], &["config.toml", "root", "absolute"]),
         ("version = 1\n[system]\nenable = \"yes\"", &[], &["config.toml", "system.enable", "true or false"]),
-        ("version = 1\n[daemon]\nfs_driver = \"fscache\"", &[], &["config.toml", "fs_driver", "fusedev"]),
+        ("version = 1\n[daemon]\nfs_driver = \"blockdev\"", &[], &["config.toml", "fs_driver", "fusedev"]),
         ("version = 1\n[daemon]\nthreads_number = 2000", &[], &["config.toml", "daemon.threads_number", "1024"]),
         ("version = 1\n[image]\nvalidate_signature = true", &[], &["config.toml", "image.validate_signature", "false"]),
         ("version = 1", &["--daemon-mode", "none"], &["daemon_mode", "shared"]),
@@ -94,7 +94,8 @@ fn invalid_template_error_names_file_and_key() {
     let dir = tempfile::tempdir().expect("a directory");
     let template = dir.path().join("template.json");
     for (text, parts) in [
-        (TEMPLATE.replace("localfs", "s3"), &["template.json", "s3"][..]),
+        (TEMPLATE.replace("localfs", "localdisk"), &["template.json", "localdisk"][..]),
+        (TEMPLATE.replace("localfs", "s3"), &["template.json", "device.backend.config.region"]),
         (TEMPLATE.replace(r#""mode":"direct""#, r#""mode":7"#), &["template.json", "mode"]),
         (TEMPLATE.replace(r#""mode""#, r#"mode""#), &["template.json", "line 1"]),
         (String::new(), &["template.json"]),

@@ -62,6 +62,18 @@ impl Stack {
         Self::build(dir, mirror, "nydus", None, backend, None)
     }
 
+    /// Starts a stack with this nydusd template, and these lines in the snapshotter's config.toml.
+    pub fn configured(dir: &Path, registry: &str, template: &Value, lines: &str) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        std::fs::write(dir.join("template.json"), template.to_string())?;
+        std::fs::write(dir.join("config.toml"), format!("version = 1\n{lines}"))?;
+        let (name, snapshotter) = ("nydus", Some(start_snapshotter(dir)?));
+        let options =
+            Options { cri_snapshotter: name, snapshotter: Some(dir.join("snap.sock")), ..Options::plain(registry) };
+        let containerd = Containerd::start(&dir.join("ctd"), &options)?;
+        Ok(Self { containerd, snapshotter, mirror: None, health: 0, dir: dir.to_owned(), name })
+    }
+
     /// Returns the chain ID of the only image, which has one layer.
     pub fn only_chain_id(&self) -> Result<String> {
         let snapshots = run(self.ctr().args(["snapshots", "--snapshotter", self.name, "ls"]))?;
@@ -252,6 +264,9 @@ fn start_snapshotter(dir: &Path) -> Result<Process> {
     command.arg("--root").arg(dir.join("snap")).arg("--address").arg(dir.join("snap.sock"));
     command.arg("--nydusd").arg(bin("nydusd")?).arg("--nydusd-config").arg(dir.join("template.json"));
     command.args(["--log-to-stdout", "--log-level", "debug"]).env("DOCKER_CONFIG", dir.join("docker"));
+    if dir.join("config.toml").exists() {
+        command.arg("--config").arg(dir.join("config.toml"));
+    }
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
     snapshotter.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;

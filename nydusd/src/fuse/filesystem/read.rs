@@ -74,7 +74,7 @@ impl Filesystem {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
             if !blob.try_read(part, plain.start) {
-                let deadline = instance.spec().config.request_deadline();
+                let deadline = instance.description().config.request_deadline();
                 if may_wait.take().is_some_and(|may_wait| !may_wait(deadline, are_local(&runs))) {
                     return Ok(None);
                 }

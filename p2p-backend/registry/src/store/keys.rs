@@ -112,7 +112,7 @@ impl Keys {
 }
 
 impl Renewed {
-    pub(super) fn new(chain: Chain) -> Arc<Self> {
+    fn new(chain: Chain) -> Arc<Self> {
         Arc::new(Self { chain, state: Mutex::default(), turn: Arc::default() })
     }
 
@@ -146,6 +146,33 @@ impl Renewed {
             // Otherwise the requests that wait report it.
             Err(error) if state.is_valid() => tracing::warn!(%error, "cannot renew the access key for S3"),
             Err(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn due_key_is_used_while_it_is_renewed() {
+        // Without its secret, the lookup fails.
+        for (secret, then) in [("s", "new"), ("", "old")] {
+            let variables = [
+                ("AWS_ACCESS_KEY_ID", "new"),
+                ("AWS_SECRET_ACCESS_KEY", secret),
+                ("AWS_EC2_METADATA_DISABLED", "true"),
+            ];
+            let renewed =
+                Renewed::new(Chain::new(variables.map(|(name, value)| (name.into(), value.into())).into(), "r"));
+            let old = AccessKey { expires: Some(SystemTime::now() + RECHECK), ..AccessKey::new("old", "s", "t") };
+            *lock(&renewed.state) =
+                State { key: Some(old.into()), due: Some(SystemTime::UNIX_EPOCH), ..State::default() };
+            let keys = Keys::Chain(renewed.clone());
+            assert_eq!(keys.current().await.unwrap().unwrap().id, "old");
+            drop(renewed.turn.lock().await);
+            assert!(lock(&renewed.state).last.is_some());
+            assert_eq!(keys.current().await.unwrap().unwrap().id, then);
         }
     }
 }

@@ -77,7 +77,10 @@ impl Objects {
         if store.object_prefix.rsplit('/').skip(1).any(|part| matches!(part, "." | "..")) {
             return Err(("object_prefix", "has a `.` or `..` part, which a URL cannot express: remove it".to_owned()));
         }
-        let place = format!("bucket {name} at {}", crate::http::authority(&root));
+        let mut place = format!("bucket {name} at {}", crate::http::authority(&root));
+        if !store.object_prefix.is_empty() {
+            place += &format!(", prefix {}", store.object_prefix);
+        }
         if in_host {
             let host = format!("{name}.{}", root.host_str().unwrap_or_default());
             root.set_host(Some(&host))

@@ -26,7 +26,11 @@ pub(super) async fn check(
     let config = &settings.config;
     let image: Reference = found.check(name.parse().map_err(Into::into), "name an image as a pod does")?;
     let path = config.template.display();
-    let (origin, mirror) = found.check(clients(&image, template, &settings.config), format!("correct {path}"))?;
+    if template.has_store() {
+        found.note("its blobs in the object store were not read");
+    }
+    let (origin, mirror) =
+        found.check(clients(&image, template.without_store(), &settings.config), format!("correct {path}"))?;
 
     // The mirror may reach a registry that nydusd alone cannot, such as one without TLS.
     let mut source = &origin;

@@ -82,7 +82,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     }
     let load = || {
         let template = Template::load(&config.template)?;
-        template.resolve()?;
+        template.resolve_any()?;
         anyhow::Ok(template)
     };
     let path = config.template.display();

@@ -108,7 +108,7 @@ fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
         let cli = Cli { config: Some(draft.join("config.toml")), ..Cli::default() };
         Settings::load(&cli).context("snapshotter.config")?;
         Template::load(&draft.join("config.json"))
-            .and_then(|template| template.resolve())
+            .and_then(|template| template.resolve_any())
             .context("snapshotter.nydusdConfig")
     };
     let loaded = load().map(drop);
