@@ -111,6 +111,13 @@ impl Descriptor {
         Self::new(media_type, &digest, bytes.len() as u64)
     }
 
+    /// Creates the descriptor of a data layer, which the snapshotter does not download.
+    pub(crate) fn blob(digest: &str, size: u64) -> Self {
+        let mut blob = Self::new(names::NYDUS_BLOB, digest, size);
+        blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
+        blob
+    }
+
     /// Returns whether this describes an index.
     pub fn is_index(&self) -> bool {
         self.media_type == names::OCI_INDEX || self.media_type == names::DOCKER_INDEX

@@ -23,7 +23,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, Result};
 
 use crate::needs::program;
-use crate::process::{Process, READY_TIMEOUT, free_port};
+use crate::process::{Process, READY_TIMEOUT, free_port, run};
 
 /// A registry without authentication, over plain HTTP, on 127.0.0.1.
 #[derive(Debug)]
@@ -46,6 +46,12 @@ impl Registry {
     pub fn restart(&mut self) -> Result<()> {
         *self = Self::start_at(&self.dir, self.port)?;
         Ok(())
+    }
+
+    /// Deletes the blobs that no manifest lists.
+    pub fn collect_garbage(&self) -> Result<()> {
+        let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
+        run(command.arg("garbage-collect").arg(self.dir.join("registry.yml"))).map(drop)
     }
 
     fn start_at(dir: &Path, port: u16) -> Result<Self> {

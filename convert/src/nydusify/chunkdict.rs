@@ -82,8 +82,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
         let digest = format!("sha256:{}", blob.info.id);
         let location = *locations.get(&blob.info.id).context("blob not found in any source image")?;
         let size = location.size(&digest).await.with_context(|| format!("blob {digest} is not in {location}"))?;
-        let mut layer = Descriptor::new(names::NYDUS_BLOB, &digest, size);
-        layer.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
+        let layer = Descriptor::blob(&digest, size);
         let bar = progress.layer(&digest, size);
         bar.set_status("copying");
         let to = Destination::new(request.destination.clone(), request.target.clone(), location);

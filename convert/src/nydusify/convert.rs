@@ -380,6 +380,13 @@ impl Image<'_> {
             converted.push(layer.await.context("a layer was not converted")?);
         }
         let mut layers: Vec<Descriptor> = converted.iter().map(blob_descriptor).collect();
+        // A registry deletes the blobs that no manifest lists. They come last, because the digest of an uncompressed layer is its diff ID:
+        // as the lowest layer it would have the chain ID of the original's snapshot.
+        for original in converted.iter().filter_map(|converted| converted.original.as_ref()) {
+            if layers.iter().all(|layer| layer.digest != original.digest) {
+                layers.push(Descriptor::blob(&original.digest, original.size));
+            }
+        }
         let out = self.build.spool()?;
         let tail = self.upload_early.then(|| out.tail());
         let merge = tokio::task::spawn_blocking({
@@ -446,10 +453,9 @@ struct Assembled {
 }
 
 fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {
-    let mut descriptor = Descriptor::new(names::NYDUS_BLOB, &format!("sha256:{}", converted.digest), converted.size);
-    descriptor.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
+    let mut descriptor = Descriptor::blob(&format!("sha256:{}", converted.digest), converted.size);
     if let Some(original) = &converted.original {
-        descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.clone());
+        descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.digest.clone());
     }
     descriptor
 }

@@ -88,11 +88,25 @@ pub(super) async fn layers(
             destination.copy_blob(origin, blob, work_dir).await.with_context(named)
         };
         let sent = copy_blob(layer).await?;
-        if let Some(original) = layer.annotations.get(names::ANNOTATION_REF) {
+        if let Some(original) = unlisted_original(layer, layers) {
             let size = origin.size(original).await.with_context(|| format!("the original layer {original}"))?;
             copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
         }
         bar.end(if sent { "copied" } else { "was there" });
     }
     Ok(())
+}
+
+/// Returns the digest of the original that `layer` references, with a warning, if it is not among the image's `layers`.
+pub(super) fn unlisted_original<'l>(layer: &'l Descriptor, layers: &[Descriptor]) -> Option<&'l str> {
+    let original = layer.annotations.get(names::ANNOTATION_REF)?;
+    if layers.iter().any(|layer| layer.digest == *original) {
+        return None;
+    }
+    tracing::warn!(
+        layer = original,
+        "the manifest does not list this original layer, so a garbage collection of the registry may delete it; \
+         convert the original image again"
+    );
+    Some(original)
 }

@@ -12,7 +12,7 @@ use super::location::Location;
 use super::push::Destination;
 use super::readback;
 use crate::dictionary::Dictionary;
-use crate::oci::{Descriptor, names};
+use crate::oci::Descriptor;
 use crate::recipe::Recipe;
 
 /// The value of `--chunk-dict`: `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`.
@@ -83,12 +83,11 @@ impl ChunkDict {
         let size = location.size(&digest).await.with_context(|| {
             format!("blob {digest} of the chunk dictionary is not in {location}; name the dictionary as bootstrap:registry:IMAGE")
         })?;
-        let mut blob = Descriptor::new(names::NYDUS_BLOB, &digest, size);
+        let blob = Descriptor::blob(&digest, size);
         if self.place.is_some() {
             let to = Destination::new(destination.location.clone(), destination.name.clone(), location);
             to.copy_blob(location, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
         }
-        blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
         Ok(blob)
     }
 }

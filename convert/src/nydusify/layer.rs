@@ -94,8 +94,8 @@ pub(super) struct ConvertedLayer {
     pub(super) file: Arc<File>,
     pub(super) digest: Digest,
     pub(super) size: u64,
-    /// The digest of the referenced layer, if the data stays there.
-    pub(super) original: Option<String>,
+    /// The referenced layer, if the data stays there.
+    pub(super) original: Option<Descriptor>,
 }
 
 /// The state that all layers of a run share.
@@ -135,7 +135,7 @@ pub(super) async fn convert_layer(
             require_sha256(layer)?;
             let (download, input) = channel();
             let fetching = fetch(location.clone(), Descriptor::clone(layer), download, bar.clone());
-            let (original, weight) = (layer.digest.clone(), layer.size);
+            let (original, weight) = (Descriptor::clone(layer), layer.size);
             let work = move || match build.refer {
                 true => refer(&build, input, out, rules, original),
                 false => convert(&build, (input, out), declared_compression, (rules, weight), check),
@@ -241,7 +241,7 @@ fn refer(
     input: DownloadReader,
     out: Spool,
     rules: Rules,
-    original: String,
+    original: Descriptor,
 ) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
     let IndexedLayer { layer, bodies, reference, tar } = reference::read(input, rules, build.recipe.chunk_size)?;
     let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
@@ -293,7 +293,7 @@ impl BuildContext {
         mut layer: Layer,
         bodies: Vec<BodyDigest>,
         mut sealed: Sealed<Spool>,
-        original: Option<String>,
+        original: Option<Descriptor>,
     ) -> anyhow::Result<ConvertedLayer> {
         let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
         layer.mark_implied();

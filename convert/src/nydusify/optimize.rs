@@ -87,8 +87,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     let mut layers = found.manifest.layers[..found.manifest.layers.len() - 1].to_vec();
     copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
     let size = file.metadata().context("measuring the new blob")?.len();
-    let mut blob = Descriptor::new(names::NYDUS_BLOB, &format!("sha256:{}", info.id), size);
-    blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
+    let blob = Descriptor::blob(&format!("sha256:{}", info.id), size);
     destination.push(&blob.digest, size, &file).await?;
     layers.push(blob);
 

@@ -1,5 +1,7 @@
 //! `nydusify copy`, and errors of registry logins.
 
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
@@ -34,6 +36,22 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     run(&mut nydusify("convert", &format!("{}/ref:nydus", fixture.registry.host), &target, &work)?)?;
     ensure!(client.manifest("near", "passed").await?.digest == made.digest, "a nydus image was changed");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn referenced_layers_survive_collection_and_skopeo() -> Result<()> {
+    if !met(NEEDS) || !met(&[Need::Program("skopeo")]) {
+        return Ok(());
+    }
+    let fixture = Fixture::new("collection").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    let (source, target) = (format!("{}/app:1", fixture.registry.host), format!("{}/ref:nydus", other.host));
+    run(nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?.arg("--oci-ref"))?;
+    other.collect_garbage()?;
+    let mut skopeo = Command::new("skopeo");
+    skopeo.args(["--insecure-policy", "copy", "--src-tls-verify=false", "--dest-tls-verify=false"]);
+    run(skopeo.arg(format!("docker://{target}")).arg(format!("docker://{}/carried:nydus", fixture.registry.host)))?;
+    fixture.check("carried", Some("app:1")).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
