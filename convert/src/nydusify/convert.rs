@@ -127,6 +127,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     }
     let found = found.into_iter().map(|found| artifact::per_platform(found, &request.wanted));
     let found = found.collect::<anyhow::Result<Vec<_>>>()?;
+    let mut kept: Vec<_> = found.iter().flatten().map(|found| found.descriptor.clone()).collect();
     let pool = Pool::for_this_machine().context("starting worker threads")?;
     let build = BuildContext {
         pool: Arc::new(pool),
@@ -162,6 +163,12 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
         })?);
     }
     let pushing = Instant::now();
+    // An attestation describes the original, so it stays only where that does.
+    let attestations =
+        copy::attestations(&request.origin, &destination, index.as_ref(), &originals, &request.work_dir, progress)
+            .await?;
+    kept.extend_from_slice(&attestations);
+    copy::name_omissions(index.as_ref(), &kept);
     let (media_type, bytes) = match (manifests.as_slice(), originals.is_empty()) {
         ([one], true) => (one.descriptor.media_type.clone(), one.bytes.clone()),
         (several, _) => {
@@ -173,7 +180,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
                 true => Descriptor { artifact_type: Some(names::NYDUS_MANIFEST.to_owned()), ..one.descriptor.clone() },
                 false => one.descriptor.clone(),
             });
-            let entries = originals.into_iter().chain(converted).collect();
+            let entries = originals.into_iter().chain(converted).chain(attestations).collect();
             join(entries, index, request.oci || request.merge_platform)?
         }
     };

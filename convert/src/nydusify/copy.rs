@@ -1,19 +1,23 @@
 //! `nydusify copy`: copies images unchanged.
 //!
 //! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
-//! original layer is copied together with it.
+//! original layer is copied together with it. An index of which all platforms are wanted is copied byte for byte, with all its entries.
 
+use std::collections::HashSet;
 use std::path::Path;
 
-use anyhow::Context as _;
-use nydus_registry::registry::Reference;
+use anyhow::{Context as _, bail};
+use nydus_registry::registry::{Manifest as Document, Reference};
 
 use super::draft::join;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
 use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
-use crate::oci::{Descriptor, names};
+use crate::oci::{Descriptor, Index, names};
+
+/// On an attestation in an index, as BuildKit writes it: the digest of the image that it describes.
+const ATTESTED: &str = "vnd.docker.reference.digest";
 
 /// The arguments of [`copy`].
 #[derive(Debug, Clone)]
@@ -38,24 +42,143 @@ pub struct Request {
 ///
 /// If something of the image is missing or damaged, or cannot be pushed.
 pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let (found, index) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
-        .await
-        .with_context(|| format!("reading {}", request.source))?;
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    for found in &found {
-        image(&request.origin, &destination, found, &request.work_dir, progress).await?;
-    }
-    let (media_type, bytes) = match (<[_; 1]>::try_from(found), index) {
-        (Ok([FetchedManifest { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
-        (Err(several), index) => {
-            for FetchedManifest { descriptor, bytes, .. } in &several {
-                destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+    let Request { origin, source, work_dir, .. } = request;
+    let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
+    let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
+    let (media_type, bytes) = if request.wanted == PlatformFilter::All || !root.is_index() {
+        contents(origin, &destination, &root, work_dir, progress).await?;
+        (root.media_type.clone(), root.bytes.clone())
+    } else {
+        let found = fetch::select(origin, root.clone(), &request.wanted, true).await;
+        let (found, index) = found.with_context(|| format!("reading {source}"))?;
+        for found in &found {
+            image(origin, &destination, found, work_dir, progress).await?;
+        }
+        let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
+        match <[_; 1]>::try_from(found) {
+            Ok([FetchedManifest { descriptor, bytes, .. }]) => {
+                name_omissions(index.as_ref(), &kept);
+                (descriptor.media_type, bytes)
             }
-            join(several.into_iter().map(|found| found.descriptor).collect(), index, false)?
+            Err(several) => {
+                for FetchedManifest { descriptor, bytes, .. } in &several {
+                    destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+                }
+                kept.extend(attestations(origin, &destination, index.as_ref(), &kept, work_dir, progress).await?);
+                name_omissions(index.as_ref(), &kept);
+                join(kept, index, false)?
+            }
         }
     };
     destination.tag(&media_type, &bytes).await?;
+    if origin.to_string() != request.destination.to_string() {
+        name_attachments(origin, &root.digest).await;
+    }
     Ok(Descriptor::of(&media_type, &bytes).digest)
+}
+
+/// Copies everything that a manifest or index refers to.
+async fn contents(
+    origin: &Location,
+    destination: &Destination,
+    root: &Document,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    let (mut open, mut indexes, mut seen) = (vec![root.clone()], Vec::new(), HashSet::new());
+    while let Some(document) = open.pop() {
+        if !document.is_index() {
+            image(origin, destination, &FetchedManifest::of(document.clone())?, work_dir, progress).await?;
+            if document.digest != root.digest {
+                destination.put(&document.digest, &document.media_type, &document.bytes).await?;
+            }
+            continue;
+        }
+        if indexes.len() > fetch::MAX_DEPTH {
+            bail!(
+                "the source's index has more than {} nested indexes, including {}",
+                fetch::MAX_DEPTH,
+                document.digest
+            );
+        }
+        let entries = fetch::parse_index(&document.bytes)?.manifests;
+        for entry in &entries {
+            // An index that is listed again is visited again, which keeps it behind all that list it.
+            if entry.is_index() || seen.insert(entry.digest.clone()) {
+                let listed = fetch::document(origin, &entry.digest).await;
+                open.push(listed.with_context(|| format!("reading {} of the index", describe(entry)))?);
+            }
+        }
+        indexes.push(document);
+    }
+    // A registry accepts an index only after its entries. The caller pushes the root.
+    for index in indexes.iter().skip(1).rev() {
+        destination.put(&index.digest, &index.media_type, &index.bytes).await?;
+    }
+    Ok(())
+}
+
+/// Copies the entries of `index` that attest one of `images`, and returns them.
+pub(super) async fn attestations(
+    origin: &Location,
+    destination: &Destination,
+    index: Option<&Index>,
+    images: &[Descriptor],
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Vec<Descriptor>> {
+    let mut copied = Vec::new();
+    for entry in index.iter().flat_map(|index| &index.manifests) {
+        if images.iter().any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest)) {
+            let copying = async {
+                let document = fetch::document(origin, &entry.digest).await?;
+                contents(origin, destination, &document, work_dir, progress).await?;
+                destination.put(&document.digest, &document.media_type, &document.bytes).await
+            };
+            copying.await.with_context(|| format!("copying {}", describe(entry)))?;
+            copied.push(entry.clone());
+        }
+    }
+    Ok(copied)
+}
+
+/// Logs the entries of `index` that are not among `kept`.
+pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
+    let entries = index.iter().flat_map(|index| &index.manifests);
+    let omitted: Vec<_> =
+        entries.filter(|entry| kept.iter().all(|kept| kept.digest != entry.digest)).map(describe).collect();
+    if !omitted.is_empty() {
+        tracing::warn!("left out of the source's index: {}", omitted.join(", "));
+    }
+}
+
+/// Logs the signatures and other artifacts that refer to the source, which are no part of it.
+async fn name_attachments(origin: &Location, digest: &str) {
+    let Location::Repository { client, name } = origin else { return };
+    // The tag under which cosign stores signatures.
+    let tag = format!("{}.sig", digest.replace(':', "-"));
+    match tokio::try_join!(client.referrers(name, digest, None), client.has_manifest(name, &tag)) {
+        Ok((referrers, signature)) => {
+            let referrers = referrers.manifests().iter().map(|entry| entry.digest().to_string());
+            let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
+            if !omitted.is_empty() {
+                tracing::warn!("signatures and referrers of the source are left out: {}", omitted.join(", "));
+            }
+        }
+        Err(error) => {
+            tracing::info!(%error, "signatures and referrers of the source are left out, and cannot be listed")
+        }
+    }
+}
+
+/// Names an entry of an index.
+fn describe(entry: &Descriptor) -> String {
+    let digest = &entry.digest;
+    match (entry.annotations.get(ATTESTED), &entry.platform) {
+        (Some(_), _) => format!("the attestation {digest}"),
+        (None, Some(platform)) => format!("the image {digest} for {platform}"),
+        (None, None) => format!("the entry {digest}"),
+    }
 }
 
 /// Copies the layers and configuration of a manifest.

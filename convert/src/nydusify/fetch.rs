@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
+use nydus_registry::registry::Manifest as Document;
 
 use super::location::Location;
 use super::retry::with_retry;
@@ -16,7 +17,7 @@ pub(super) const MAX_CONFIG: u64 = 16 << 20;
 /// The limit of index entries without a platform whose configuration is fetched.
 const MAX_PLATFORM_LOOKUPS: usize = 16;
 /// The limit of nested indexes.
-const MAX_DEPTH: usize = 8;
+pub(super) const MAX_DEPTH: usize = 8;
 
 /// A manifest and its descriptor.
 #[derive(Debug, Clone)]
@@ -27,6 +28,19 @@ pub(super) struct FetchedManifest {
     pub(super) bytes: Bytes,
 }
 
+impl FetchedManifest {
+    pub(super) fn of(document: Document) -> anyhow::Result<Self> {
+        let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
+        let manifest = parse(&document.media_type, &document.bytes)?;
+        Ok(Self { descriptor, manifest, bytes: document.bytes })
+    }
+}
+
+/// Reads the manifest or index that a tag or digest names.
+pub(super) async fn document(location: &Location, target: &str) -> anyhow::Result<Document> {
+    with_retry("reading the source's manifest", async || location.manifest(target).await).await
+}
+
 /// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
 pub(super) async fn manifests(
     location: &Location,
@@ -34,11 +48,18 @@ pub(super) async fn manifests(
     wanted: &PlatformFilter,
     nydus: bool,
 ) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
-    let document = with_retry("reading the source's manifest", async || location.manifest(target).await).await?;
+    select(location, document(location, target).await?, wanted, nydus).await
+}
+
+/// Like [`manifests`], from the top-level document.
+pub(super) async fn select(
+    location: &Location,
+    document: Document,
+    wanted: &PlatformFilter,
+    nydus: bool,
+) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
     if !document.is_index() {
-        let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
-        let manifest = parse(&document.media_type, &document.bytes)?;
-        return Ok((vec![FetchedManifest { descriptor, manifest, bytes: document.bytes }], None));
+        return Ok((vec![FetchedManifest::of(document)?], None));
     }
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
@@ -113,7 +134,7 @@ fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
+pub(super) fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
     reject_ambiguous(bytes)?;
     serde_json::from_slice(bytes).context("the source's index is invalid")
 }

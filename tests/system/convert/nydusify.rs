@@ -11,7 +11,7 @@ mod transfer;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::Client;
 use nydus_rafs::Bootstrap;
 use nydus_tests::image::converted::Converted;
@@ -52,6 +52,12 @@ impl Fixture {
         run(nydusify("convert", &source, &target, &self.scratch.path().join("work"))?.args(arguments))
     }
 
+    /// Runs a command from `source` to `target`, both in the registry, and returns its log.
+    fn nydusify(&self, verb: &str, source: &str, target: &str, arguments: &[&str]) -> Result<String> {
+        let [source, target] = [source, target].map(|name| format!("{}/{name}", self.registry.host));
+        logged(nydusify(verb, &source, &target, &self.scratch.path().join("work"))?.args(arguments))
+    }
+
     async fn pulled(&self, target: &str) -> Result<Converted> {
         Converted::pull(&self.client, target, "nydus", &self.scratch.dir(target)?).await
     }
@@ -70,6 +76,23 @@ impl Fixture {
         }
         run(command.arg("--work-dir").arg(self.scratch.path().join("output")))
     }
+}
+
+/// Runs a command that must succeed, and returns its standard error.
+fn logged(command: &mut Command) -> Result<String> {
+    let output = command.output()?;
+    let log = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{command:?} ended with {}:\n{log}", output.status);
+    Ok(log)
+}
+
+/// Fails unless `result` is an error that has all `words`.
+fn fails_with(result: Result<String>, words: &[&str]) -> Result<()> {
+    let error = format!("{:#}", result.err().with_context(|| format!("succeeded instead of saying {words:?}"))?);
+    // The first line is the command.
+    let (_, printed) = error.split_once('\n').unwrap_or_default();
+    ensure!(words.iter().all(|word| printed.contains(word)), "{words:?} are not in: {error}");
+    Ok(())
 }
 
 fn opened(path: &Path) -> Result<Bootstrap<Vec<u8>>> {

@@ -38,6 +38,32 @@ impl Fixture {
         Ok(digests)
     }
 
+    /// Pushes `app:attested`: the index `app:both` with an attestation for each image. Returns their digests.
+    async fn push_attestations(&self, images: &[String]) -> Result<Vec<String>> {
+        let (mut index, mut digests) = (self.document("app", "both").await?, Vec::new());
+        for image in images {
+            let mut blobs = Vec::new();
+            for (kind, text) in
+                [(CONFIG, "{}".to_owned()), ("application/vnd.in-toto+json", json!([image]).to_string())]
+            {
+                let blob = descriptor(kind, text.as_bytes());
+                self.client.push_blob("app", blob["digest"].as_str().context("a digest")?, text.into()).await?;
+                blobs.push(blob);
+            }
+            let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": blobs[0], "layers": blobs[1..]});
+            let mut entry = descriptor(MANIFEST, manifest.to_string().as_bytes());
+            let digest = entry["digest"].as_str().context("a digest")?.to_owned();
+            self.client.put_manifest("app", &digest, MANIFEST, manifest.to_string().into()).await?;
+            entry["platform"] = json!({"architecture": "unknown", "os": "unknown"});
+            entry["annotations"] =
+                json!({"vnd.docker.reference.type": "attestation-manifest", "vnd.docker.reference.digest": image});
+            index["manifests"].as_array_mut().context("entries")?.push(entry);
+            digests.push(digest);
+        }
+        self.client.put_manifest("app", "attested", INDEX, serde_json::to_vec_pretty(&index)?.into()).await?;
+        Ok(digests)
+    }
+
     async fn document(&self, repo: &str, target: &str) -> Result<Value> {
         Ok(serde_json::from_slice(&self.client.manifest(repo, target).await?.bytes)?)
     }
@@ -81,6 +107,38 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &options)?;
     let name = format!("{}/merged:nydus", fixture.registry.host);
     run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &name]))?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn attestations_are_kept_or_named() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let fixture = Fixture::new("attested").await?;
+    let images = fixture.push_index().await?;
+    let attestations = fixture.push_attestations(&images).await?;
+    let inner = fixture.client.manifest("app", "attested").await?;
+    let outer = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [descriptor(INDEX, &inner.bytes)]});
+    fixture.client.put_manifest("app", "nested", INDEX, outer.to_string().into()).await?;
+    for tag in ["nested", "attested"] {
+        let log = fixture.nydusify("copy", &format!("app:{tag}"), &format!("{tag}:1"), &["--all-platforms"])?;
+        let (copy, source) = (fixture.client.manifest(tag, "1").await?, fixture.client.manifest("app", tag).await?);
+        ensure!(copy.digest == source.digest && !log.contains("left out"), "{tag} was changed: {log}");
+        fixture.document(tag, &attestations[1]).await?;
+    }
+
+    let signature = format!("{}.sig", inner.digest.replace(':', "-"));
+    fixture.client.put_manifest("app", &signature, INDEX, outer.to_string().into()).await?;
+    let log = fixture.nydusify("copy", "app:attested", "one:1", &[])?;
+    for omitted in [&images[1], &attestations[0], &attestations[1], &signature] {
+        ensure!(log.contains(omitted), "{omitted} is not named: {log}");
+    }
+
+    let log = fixture.nydusify("convert", "app:attested", "merged:1", &["--merge-platform"])?;
+    let merged = fixture.document("merged", "1").await?;
+    ensure!(merged["manifests"][2]["digest"] == attestations[0].as_str(), "the merged index is {merged}");
+    ensure!(log.contains(&attestations[1]) && !log.contains(&attestations[0]), "{log}");
     Ok(())
 }
 
