@@ -4,7 +4,7 @@ mod cache;
 pub mod check;
 pub mod chunkdict;
 pub mod compact;
-mod contents;
+pub(crate) mod contents;
 mod copy;
 pub mod create;
 pub mod export;

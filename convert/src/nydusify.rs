@@ -17,6 +17,7 @@ mod assembly;
 pub(crate) mod bundle;
 mod download;
 mod draft;
+mod files;
 mod gzip;
 mod layer;
 mod marker;

@@ -18,9 +18,11 @@ pub use crate::compat::verify::*;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
+mod lists;
 
 pub use inventory::{Contents, Inventory};
 use inventory::{Entry, Payload, Records};
+pub(crate) use lists::compare_lists;
 
 /// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]

@@ -16,8 +16,8 @@ use nydus_registry::{Config, Route, RouteOptions, Urgency};
 const READ_SIZE: usize = 1 << 20;
 
 /// An image with access to its blobs.
-pub(super) struct Contents {
-    pub(super) image: Bootstrap<Vec<u8>>,
+pub(crate) struct Contents {
+    pub(crate) image: Bootstrap<Vec<u8>>,
     route: Route,
     runtime: tokio::runtime::Runtime,
     /// The chunks of each blob.
@@ -35,7 +35,7 @@ struct Fetched {
 
 impl Contents {
     /// Opens the backend and reads the chunk tables that the bootstrap lacks.
-    pub(super) fn open(image: Bootstrap<Vec<u8>>, backend: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &Config) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let route = {
             let _inside = runtime.enter();
@@ -72,7 +72,7 @@ impl Contents {
     }
 
     /// Writes a file's contents to `out`, verifying each chunk that has a digest.
-    pub(super) fn copy(&mut self, ino: Ino, out: &mut impl Write) -> anyhow::Result<()> {
+    pub(crate) fn copy(&mut self, ino: Ino, out: &mut impl Write) -> anyhow::Result<()> {
         let extents: Vec<Extent> = self.image.extents(ino, 0..u64::MAX)?.collect::<Result<_, _>>()?;
         for extent in extents {
             let bytes = self.chunk(&extent)?;

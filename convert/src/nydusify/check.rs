@@ -1,29 +1,24 @@
-//! `nydusify check`: checks that an image can be run and equals its original.
+//! `nydusify check`: checks that an image can be run and has the files of another.
 //!
-//! There are three steps. The manifest must have what the snapshotter needs. The bootstrap must be valid, with all of its blobs in the
-//! manifest. If the original is given, it is unpacked by the conversion's rules, and every file is read back and compared with it.
+//! The manifest of a Nydus image must have what the snapshotter needs, and its bootstrap must be valid, with all of its blobs in the
+//! manifest. Plain layers must match their digests and unpack. If a source is given, every file of both images is read and compared.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use nydus_rafs::{Compressor, Version};
+use nydus_rafs::Bootstrap;
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
-use super::artifact;
-use super::fetch::{self, FetchedManifest, PlatformFilter, bootstrap_layer, diff_ids};
-use super::layer::{self, BuildContext, CpuPriority, Input};
+use super::fetch::{self, FetchedManifest, PlatformFilter, diff_ids};
+use super::layer::{BuildContext, Input};
 use super::location::Location;
 use super::progress::Progress;
-use super::readback;
-use crate::layer::Rules;
+use super::{artifact, copy, files, readback};
 use crate::oci::{Descriptor, Index, names};
-use crate::overlay;
-use crate::pack::Pool;
 use crate::recipe::Recipe;
-use crate::verify::{CompareMode, Inventory};
+use crate::verify::{CompareMode, compare_lists};
 
 /// The arguments of [`check`].
 #[derive(Debug)]
@@ -32,9 +27,9 @@ pub struct Request {
     pub place: Location,
     /// The image.
     pub target: Reference,
-    /// The original to compare with, and its location.
+    /// The image to compare with, and its location.
     pub source: Option<(Location, Reference)>,
-    /// The platform to select from an index.
+    /// The platforms to select from an index.
     pub wanted: PlatformFilter,
     /// A directory for temporary files.
     pub work_dir: PathBuf,
@@ -43,7 +38,7 @@ pub struct Request {
 /// The result of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Not a Nydus image: there is nothing to check.
+    /// A plain image whose layers match their digests and unpack.
     Plain,
     /// The manifest and bootstrap are valid.
     Sound,
@@ -53,31 +48,96 @@ pub enum Verdict {
 
 /// Checks an image, and fails at the first violation.
 pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Verdict> {
-    let location = &request.place;
-    let (found, index) = fetch::manifests(location, request.target.target(), &request.wanted, true)
+    let (found, index) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
-    save_documents(location, &found, index.as_ref(), &request.work_dir.join("target")).await?;
-    let Some((image, bootstrap)) = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?))) else {
-        return Ok(Verdict::Plain);
-    };
-    let source = match &request.source {
-        None => None,
-        Some((origin, name)) => {
-            let (found, index) = fetch::manifests(origin, name.target(), &request.wanted, false)
-                .await
-                .with_context(|| format!("reading {name}"))?;
-            save_documents(origin, &found, index.as_ref(), &request.work_dir.join("source")).await?;
-            Some((origin, found.into_iter().next().context("the source has no image")?))
-        }
-    };
-    let config = manifest(location, image).await.context("the manifest is not that of a nydus image")?;
+    save_documents(&request.place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
+    // Of an original and its Nydus image in one index, the Nydus image is meant.
+    let platform = |found: &FetchedManifest| found.descriptor.platform.as_ref().map(ToString::to_string);
+    let has_twin = |one| found.iter().any(|other| fetch::is_nydus(other) && platform(other) == platform(one));
+    let images: Vec<_> = found.iter().filter(|one| fetch::is_nydus(one) || !has_twin(one)).collect();
+    let checked: Vec<_> = images.iter().map(|image| image.descriptor.clone()).collect();
+    copy::name_omissions(index.as_ref(), &checked);
+    let mut verdict = Verdict::Plain;
+    for image in images {
+        let wanted = match &image.descriptor.platform {
+            Some(platform) => PlatformFilter::Platforms(vec![platform.clone()]),
+            None => request.wanted.clone(),
+        };
+        let source = match &request.source {
+            None => None,
+            Some((origin, name)) => {
+                let found = fetch::manifests(origin, name.target(), &wanted, true).await;
+                let (found, index) = found.with_context(|| format!("reading {name}"))?;
+                let source = found.into_iter().min_by_key(fetch::is_nydus).context("the source has no image")?;
+                let dir = request.work_dir.join("source");
+                save_documents(origin, std::slice::from_ref(&source), index.as_ref(), &dir).await?;
+                Some((origin, source))
+            }
+        };
+        verdict = match (verdict, check_image(request, image, source, progress).await?) {
+            (Verdict::Same(before), Verdict::Same(entries)) => Verdict::Same(before + entries),
+            (before, Verdict::Plain) => before,
+            (_, verdict) => verdict,
+        };
+    }
+    Ok(verdict)
+}
+
+async fn check_image(
+    request: &Request,
+    image: &FetchedManifest,
+    source: Option<(&Location, FetchedManifest)>,
+    progress: &Progress,
+) -> anyhow::Result<Verdict> {
+    let location = &request.place;
+    let (nydus, plain) = fetch::split(image)?;
+    let config = image_config(location, image).await?;
+    if !nydus.is_empty() {
+        manifest(image, &config, nydus).context("the manifest is not that of a nydus image")?;
+    }
     if let Some((origin, source)) = &source {
         let wanted = image_config(origin, source).await?;
         compare_runtime_config(&config, &wanted).context("the image's configuration differs from the source's")?;
     }
-    let boot = readback::bootstrap(location, bootstrap).await.context("the bootstrap cannot be read")?;
-    let listed: Vec<&str> = image.manifest.layers.iter().flat_map(blobs).collect();
+    let boot = match nydus.last() {
+        Some(layer) => Some(bootstrap(location, layer, nydus).await?),
+        None => None,
+    };
+    let build = BuildContext::for_digests(boot.as_ref().map(Recipe::of).unwrap_or_default(), &request.work_dir)?;
+    let Some((origin, source)) = source else {
+        let (_, inputs) = Input::all(location, image).await?;
+        files::of_layers(&build, location, None, &inputs, progress).await?;
+        return Ok(if boot.is_some() { Verdict::Sound } else { Verdict::Plain });
+    };
+
+    let mut expected = files::of_image(&build, origin, &source, progress).await.context("reading the source")?;
+    let (algorithm, mode) = (build.recipe.algorithm, CompareMode::Established);
+    let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
+    let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
+        // The usual case needs no room for the blobs: they are verified as they arrive.
+        Some(boot) => {
+            let concurrency = build.pool.threads();
+            let compared = readback::compare(location, boot, expected, (algorithm, mode), concurrency, HashMap::new());
+            compared.await.map(|(entries, _)| entries)
+        }
+        None => {
+            let mut found = files::of_image(&build, location, image, progress).await?;
+            compare_lists(&mut found, &mut expected, mode).map_err(Into::into)
+        }
+    };
+    Ok(Verdict::Same(compared.context("the image differs from the source")?))
+}
+
+/// Reads a bootstrap, and checks that its blobs exist and are among `layers`.
+async fn bootstrap(
+    location: &Location,
+    layer: &Descriptor,
+    layers: &[Descriptor],
+) -> anyhow::Result<Bootstrap<Vec<u8>>> {
+    let boot = readback::bootstrap(location, layer).await.context("the bootstrap cannot be read")?;
+    let mut listed: Vec<&str> = layers.iter().map(|layer| layer.digest.as_str()).collect();
+    listed.extend(layers.iter().filter_map(|layer| copy::unlisted_original(layer, layers)));
     for blob in boot.blobs() {
         let digest = format!("sha256:{}", blob.id);
         if !listed.contains(&digest.as_str()) {
@@ -85,32 +145,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
         }
         location.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {location}"))?;
     }
-    let Some((origin, source)) = source else { return Ok(Verdict::Sound) };
-
-    let pool = Arc::new(Pool::for_this_machine().context("starting worker threads")?);
-    let concurrency = pool.threads();
-    let recipe = Recipe {
-        version: Version::V6,
-        // Only the digests are needed.
-        compressor: Compressor::None,
-        algorithm: boot.flags().algorithm(),
-        chunk_size: boot.chunk_size(),
-        ..Recipe::default()
-    };
-    if let Some(other) = boot.blobs().iter().find(|blob| blob.algorithm != recipe.algorithm) {
-        bail!("cannot compare blob {}: it uses another digest algorithm than the image", other.id);
-    }
-    let build = BuildContext {
-        pool,
-        recipe,
-        refer: false,
-        dictionary: Arc::default(),
-        work_dir: Arc::from(&*request.work_dir),
-    };
-    let expected = expected(&build, origin, &source, progress).await.context("reading the source")?;
-    let options = (recipe.algorithm, CompareMode::Established);
-    let compared = readback::compare(location, boot, expected, options, concurrency, HashMap::new()).await;
-    Ok(Verdict::Same(compared.context("the image differs from the source")?.0))
+    Ok(boot)
 }
 
 /// Saves manifests, configurations and bootstraps in `dir`, where scripts expect them after a check.
@@ -126,7 +161,7 @@ async fn save_documents(
         result.with_context(|| format!("writing {}", path.display()))
     };
     for image in found {
-        let bootstrap = bootstrap_layer(image);
+        let bootstrap = fetch::split(image)?.0.last();
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };
         let config = image_config(location, image).await?;
         write(&format!("{kind}_manifest.json"), &serde_json::to_vec_pretty(&image.manifest)?)?;
@@ -153,18 +188,9 @@ async fn image_config(location: &Location, found: &FetchedManifest) -> anyhow::R
     }
 }
 
-/// Returns the digests of the blobs that a layer provides or refers to.
-fn blobs(layer: &Descriptor) -> impl Iterator<Item = &str> {
-    [Some(layer.digest.as_str()), layer.annotations.get(names::ANNOTATION_REF).map(String::as_str)]
-        .into_iter()
-        .flatten()
-}
-
-/// Checks what the snapshotter needs in a manifest, and returns the image's configuration.
-async fn manifest(location: &Location, found: &FetchedManifest) -> anyhow::Result<serde_json::Value> {
-    let config = fetch::config(location, &found.manifest.config).await?;
-    let layers = &found.manifest.layers;
-    diff_ids(&config, layers.len())?;
+/// Checks what the snapshotter needs in a manifest whose Nydus part is `layers`.
+fn manifest(found: &FetchedManifest, config: &serde_json::Value, layers: &[Descriptor]) -> anyhow::Result<()> {
+    diff_ids(config, found.manifest.layers.len())?;
     for layer in &layers[..layers.len().saturating_sub(1)] {
         if layer.media_type != names::NYDUS_BLOB {
             bail!("layer {} has the media type {}, not {}", layer.digest, layer.media_type, names::NYDUS_BLOB);
@@ -173,7 +199,7 @@ async fn manifest(location: &Location, found: &FetchedManifest) -> anyhow::Resul
             bail!("layer {} lacks the annotation {}", layer.digest, names::ANNOTATION_BLOB);
         }
     }
-    Ok(config)
+    Ok(())
 }
 
 /// Compares the runtime configurations.
@@ -189,33 +215,4 @@ fn compare_runtime_config(image: &serde_json::Value, source: &serde_json::Value)
         bail!("it is {found}, the source's is {wanted}");
     }
     Ok(())
-}
-
-/// Unpacks the source, layer by layer.
-async fn expected(
-    build: &BuildContext,
-    origin: &Location,
-    source: &FetchedManifest,
-    progress: &Progress,
-) -> anyhow::Result<Inventory> {
-    if source.manifest.layers.iter().any(Descriptor::is_nydus) {
-        bail!("it is a nydus image itself: name the original");
-    }
-    let (_, inputs) = Input::all(origin, source).await?;
-    let (mut layers, mut bodies) = (Vec::new(), Vec::new());
-    for (number, input) in inputs.iter().enumerate() {
-        let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-        let bar = progress.layer(&input.layer().digest, input.size());
-        bar.set_status("reading");
-        let out = build.spool()?;
-        let result =
-            layer::convert_layer(build, origin, input, (true, rules), CpuPriority::Normal, out, bar.clone()).await;
-        let result = result.map_err(|error| input.blame(error))?;
-        bar.end("read");
-        layers.push(result.layer);
-        bodies.push(result.bodies);
-    }
-    let merged = overlay::merge(layers)?;
-    Inventory::write(&build.work_dir, &merged.tree, &merged.contents(&bodies))
-        .with_context(|| format!("writing to the work directory {}", build.work_dir.display()))
 }

@@ -78,10 +78,21 @@ pub(super) async fn fetch(
 
 /// Downloads a blob into an unnamed file.
 pub(super) async fn to_temp_file(location: &Location, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
+    let file = tempfile::tempfile_in(work_dir);
+    let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
+    to_file(location, blob, (file, work_dir), LayerBar::hidden()).await
+}
+
+/// Downloads a blob into a file of the work directory.
+pub(super) async fn to_file(
+    location: &Location,
+    blob: &Descriptor,
+    (mut file, work_dir): (File, &Path),
+    bar: LayerBar,
+) -> anyhow::Result<Arc<File>> {
     let error_context = || format!("writing to the work directory {}", work_dir.display());
-    let mut file = tempfile::tempfile_in(work_dir).with_context(error_context)?;
     let (download, mut input) = channel();
-    let fetching = tokio::spawn(fetch(location.clone(), blob.clone(), download, LayerBar::hidden()));
+    let fetching = tokio::spawn(fetch(location.clone(), blob.clone(), download, bar));
     let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
     let (fetched, written) = tokio::join!(fetching, writing);
     fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;

@@ -301,3 +301,24 @@ pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Res
 pub(super) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
     found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }
+
+/// Splits the layers of an image into its Nydus part, which is empty or ends in the bootstrap, and the plain layers on top.
+pub(super) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &[Descriptor])> {
+    let layers = &found.manifest.layers;
+    let bootstrap = layers.iter().rposition(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    let (nydus, plain) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
+    if let Some(layer) = plain.iter().find(|layer| layer.is_nydus()) {
+        bail!(
+            "layer {} is a Nydus data layer, and no layer above it has the annotation {}: a tool has damaged the \
+             image; build on the original image and convert that",
+            layer.digest,
+            names::ANNOTATION_BOOTSTRAP
+        );
+    }
+    Ok((nydus, plain))
+}
+
+/// Returns whether an image has a Nydus layer.
+pub(super) fn is_nydus(found: &FetchedManifest) -> bool {
+    found.manifest.layers.iter().any(Descriptor::is_nydus)
+}

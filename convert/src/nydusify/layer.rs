@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
+use nydus_rafs::{BlobInfo, ChunkTable, Compressor, Digest, Version};
 use tokio::sync::{mpsc, oneshot};
 
 use super::artifact::{self, Group};
 use super::download::{DownloadReader, channel, fetch, require_sha256};
-use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact};
+use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact, split};
 use super::location::Location;
 use super::progress::LayerBar;
 use super::spool::Spool;
@@ -41,7 +41,7 @@ pub(super) enum Input {
 }
 
 impl Input {
-    /// Returns the image configuration of `source` and its inputs, lowest first.
+    /// Returns the image configuration of `source` and its inputs, lowest first. The Nydus part of an image is no input.
     pub(super) async fn all(
         location: &Location,
         source: &FetchedManifest,
@@ -51,9 +51,12 @@ impl Input {
             let inputs = Group::all(manifest)?.into_iter().map(Self::Files).collect();
             return Ok((artifact::config(&source.descriptor)?, inputs));
         }
-        reject_artifact(manifest)?;
+        let below = split(source)?.0.len();
+        if below == 0 {
+            reject_artifact(manifest)?;
+        }
         let config = config(location, &manifest.config).await?;
-        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?);
+        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?).skip(below);
         Ok((config, layers.map(|(layer, diff_id)| Self::Layer { layer: Box::new(layer.clone()), diff_id }).collect()))
     }
 
@@ -249,6 +252,18 @@ fn refer(
 }
 
 impl BuildContext {
+    /// Returns a context that only computes the digests of files, with the algorithm and chunk size of `like`.
+    pub(super) fn for_digests(like: Recipe, work_dir: &Path) -> anyhow::Result<Self> {
+        let Recipe { algorithm, chunk_size, .. } = like;
+        Ok(Self {
+            pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
+            recipe: Recipe { compressor: Compressor::None, algorithm, chunk_size, ..Recipe::default() },
+            refer: false,
+            dictionary: Arc::default(),
+            work_dir: Arc::from(work_dir),
+        })
+    }
+
     /// Creates a spool file in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)

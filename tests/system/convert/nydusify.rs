@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::Client;
+use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::Bootstrap;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::tree::{self, Table};
@@ -21,8 +21,9 @@ use nydus_tests::needs::Need;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
+use nydus_tests::registry::static_content::descriptor;
 use nydus_tests::scratch::Scratch;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("docker-registry"), Need::Program("busybox")];
 
@@ -39,6 +40,41 @@ impl Fixture {
         let client = image::client(&registry.host)?;
         image::push(&client, "app", "1", &smoke::layers()?, json!({"Cmd": ["/bin/sh"]})).await?;
         Ok(Self { scratch, registry, client })
+    }
+
+    /// Pushes an image as `repository:tag`.
+    async fn push(&self, name: &str, layers: &[image::Layer]) -> Result<()> {
+        let (repository, tag) = name.split_once(':').context("a tag")?;
+        image::push(&self.client, repository, tag, layers, json!({"Cmd": ["/bin/sh"]})).await.map(drop)
+    }
+
+    /// Puts a plain layer on top of `repository:nydus`, as a builder does.
+    async fn stack(&self, repository: &str, layer: &image::Layer) -> Result<()> {
+        let put = async |kind: &str, bytes: Vec<u8>| {
+            let blob = descriptor(kind, &bytes);
+            self.client.push_blob(repository, blob["digest"].as_str().context("a digest")?, bytes.into()).await?;
+            anyhow::Ok(blob)
+        };
+        let mut manifest = self.document(repository, "nydus").await?;
+        let mut config = self.config(repository, &manifest).await?;
+        config["rootfs"]["diff_ids"].as_array_mut().context("IDs")?.push(format!("sha256:{}", layer.diff_id).into());
+        config["history"].as_array_mut().context("a history")?.push(json!({"created_by": "on top"}));
+        manifest["config"] = put("application/vnd.oci.image.config.v1+json", config.to_string().into()).await?;
+        let layer = put("application/vnd.oci.image.layer.v1.tar+gzip", layer.gzip.clone()).await?;
+        manifest["layers"].as_array_mut().context("layers")?.push(layer);
+        let kind = manifest["mediaType"].as_str().context("a media type")?;
+        self.client.put_manifest(repository, "nydus", kind, manifest.to_string().into()).await?;
+        Ok(())
+    }
+
+    async fn config(&self, repository: &str, manifest: &Value) -> Result<Value> {
+        let digest = manifest["config"]["digest"].as_str().context("a digest")?;
+        let blob = self.client.blob(repository, digest, &BlobRequest::default()).await?;
+        Ok(serde_json::from_slice(&blob.read(1 << 20).await?)?)
+    }
+
+    async fn document(&self, repo: &str, target: &str) -> Result<Value> {
+        Ok(serde_json::from_slice(&self.client.manifest(repo, target).await?.bytes)?)
     }
 
     /// Converts `app:1` to `target:nydus`.

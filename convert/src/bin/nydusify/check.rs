@@ -16,7 +16,7 @@ pub(crate) struct Check {
     /// Image to check
     #[arg(long, env = "TARGET")]
     target: Reference,
-    /// Original image to compare it with
+    /// Image to compare it with, plain or Nydus
     #[arg(long, env = "SOURCE")]
     source: Option<Reference>,
     #[command(flatten)]
@@ -72,7 +72,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         .with_context(|| format!("checking {}", flags.target))?
     {
         Verdict::Plain => {
-            tracing::info!(image = %flags.target, "not a Nydus image; nothing to check");
+            tracing::info!(image = %flags.target, "not a Nydus image; its layers are intact, and --source would compare them");
         }
         Verdict::Sound => {
             tracing::info!(image = %flags.target, "verified image: manifest and bootstrap");

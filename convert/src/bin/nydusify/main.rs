@@ -49,7 +49,7 @@ struct Cli {
 enum Command {
     /// Convert an image in a registry or archive to a RAFS image
     Convert(Box<convert::Convert>),
-    /// Check a RAFS image, and compare it with its original
+    /// Check an image, and compare it with another
     Check(Box<check::Check>),
     /// Mount a RAFS image until interrupted
     #[command(alias = "view")]

@@ -4,14 +4,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nydus_tests::image::rawtar::file;
+use nydus_tests::image::rawtar::{dir, file, hardlink, symlink};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::met;
 use nydus_tests::process::{Process, READY_TIMEOUT, bin};
 use nydus_tests::scratch::mounts_below;
 use serde_json::{Value, json};
 
-use super::{Fixture, NEEDS};
+use super::{Fixture, NEEDS, fails_with};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_detects_mismatches() -> Result<()> {
@@ -70,4 +70,46 @@ async fn check_detects_mismatches() -> Result<()> {
     let text = error_of(fixture.check("six", None));
     ensure!(text.contains("does not name it"), "a missing blob is not reported: {text}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_compares_any_two_images() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let fixture = Fixture::new("compare").await?;
+    let big = "0123456789".repeat(1000);
+    let lower = image::Layer::of(&[dir("d"), file("d/big", &big), file("d/gone", "gone"), file("d/z", "z")])?;
+    let upper = image::Layer::of(&[file("d/.wh.gone", ""), file("d/new", "new"), hardlink("d/other", "d/new")])?;
+    fixture.push("lower:1", std::slice::from_ref(&lower)).await?;
+    fixture.push("plain:nydus", &[lower.clone(), upper.clone()]).await?;
+    fixture.convert_from("lower:1", "stacked", &["--fs-version", "5"])?;
+    fixture.stack("stacked", &upper).await?;
+    fixture.convert_from("plain:nydus", "small", &["--fs-chunk-size", "0x1000"])?;
+    fixture.convert_from("plain:nydus", "ref", &["--oci-ref"])?;
+    let forms = ["plain", "stacked", "small", "ref"];
+    for target in forms {
+        fixture.check(target, None)?;
+        for source in forms {
+            fixture.check(target, Some(&format!("{source}:nydus")))?;
+        }
+        fails_with(fixture.check(target, Some("lower:1")), &["differs", "/d"])?;
+    }
+
+    for (entries, words) in [
+        (vec![file("d/z", "Z")], ["/d/z", "content"]),
+        (vec![file("d/z", "z").mode(0o600)], ["/d/z", "mode"]),
+        (vec![file("d/z", "z").owner(7, 0)], ["/d/z", "owner"]),
+        (vec![file("d/z", "z").pax("SCHILY.xattr.user.a", "b")], ["/d/z", "user.a"]),
+        (vec![symlink("d/z", "big")], ["/d/z", "type"]),
+        (vec![file("d/new", "new"), file("d/other", "new")], ["/d/new", "link count"]),
+        (vec![file("d/.wh.z", "")], ["`/d` has no entry", "z"]),
+        (vec![file("d/zz", "")], ["`/d` has the entry", "zz"]),
+    ] {
+        fixture.push("changed:nydus", &[lower.clone(), upper.clone(), image::Layer::of(&entries)?]).await?;
+        fails_with(fixture.check("changed", Some("ref:nydus")), &words)?;
+    }
+
+    fixture.push("damaged:nydus", &[image::Layer { diff_id: upper.diff_id, ..lower }]).await?;
+    fails_with(fixture.check("damaged", None), &["diff ID mismatch"])
 }

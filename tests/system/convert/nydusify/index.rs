@@ -63,10 +63,6 @@ impl Fixture {
         self.client.put_manifest("app", "attested", INDEX, serde_json::to_vec_pretty(&index)?.into()).await?;
         Ok(digests)
     }
-
-    async fn document(&self, repo: &str, target: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.client.manifest(repo, target).await?.bytes)?)
-    }
 }
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
