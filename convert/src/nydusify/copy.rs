@@ -166,7 +166,7 @@ async fn name_attachments(origin: &Location, digest: &str) {
             }
         }
         Err(error) => {
-            tracing::info!(%error, "signatures and referrers of the source are left out, and cannot be listed")
+            tracing::info!(%error, "signatures and referrers of the source are left out, and cannot be listed");
         }
     }
 }
