@@ -17,7 +17,7 @@ pub mod output;
 #[cfg(test)]
 mod properties;
 pub mod report;
-mod rewrite;
+pub(crate) mod rewrite;
 pub mod stat;
 pub mod unpack;
 mod verity;

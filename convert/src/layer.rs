@@ -180,6 +180,13 @@ impl Layer {
         }
     }
 
+    /// Returns whether [`Self::of_image`] restores all that a merge needs. A bootstrap lacks the order of a tar's entries, on which the
+    /// attributes of implied directories can depend.
+    pub(crate) fn fits_bootstrap(&self) -> bool {
+        self.implied.is_empty()
+            || self.implied.values().all(|&how| how == Implied::All) && self.history == History::default()
+    }
+
     /// Appends a chunk to the file with this body. Ignores bodies without a file, such as that of an entry named `.`.
     pub(crate) fn place_chunk(&mut self, body: BodyId, chunk: ChunkRef) {
         let Some(&id) = self.bodies.get(body.0) else { return };

@@ -2,6 +2,7 @@
 
 pub mod check;
 pub mod chunkdict;
+pub mod commit;
 pub mod convert;
 pub mod copy;
 pub mod dictionary;
@@ -11,10 +12,15 @@ pub mod location;
 pub mod mount;
 pub mod optimize;
 pub mod progress;
+pub mod reverse;
 
 mod artifact;
 mod assembly;
+mod base;
+mod blob_file;
 pub(crate) mod bundle;
+mod cache;
+mod conversion;
 mod download;
 mod draft;
 mod files;

@@ -49,6 +49,8 @@ pub mod names {
     pub(crate) const LABEL_COMPLETE_AFTER: &str = "shoal.complete-after";
     /// On the bootstrap layer: the ID of the prefetch blob.
     pub const ANNOTATION_PREFETCH_BLOB: &str = "containerd.io/snapshot/nydus-separated-blob-with-prefetch-files";
+    /// On the bootstrap layer: the digests of the blobs that commits have added, separated by commas.
+    pub(crate) const ANNOTATION_COMMIT_BLOBS: &str = "containerd.io/snapshot/nydus-commit-blobs";
     /// RAFS version, on the bootstrap layer and the manifest.
     pub const ANNOTATION_FS_VERSION: &str = "containerd.io/snapshot/nydus-fs-version";
     /// Digest of the source manifest.

@@ -101,7 +101,9 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     }
     let names = count_names(&merged.tree);
     for (id, links) in links {
-        merged.tree.node_mut(id).stat.hidden_links = links.saturating_sub(names[id.0]);
+        // A merged image, as the lowest layer, may have hidden some already.
+        let hidden = &mut merged.tree.node_mut(id).stat.hidden_links;
+        *hidden = hidden.saturating_add(links.saturating_sub(names[id.0]));
     }
     Ok(merged)
 }

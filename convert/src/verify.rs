@@ -90,6 +90,11 @@ pub enum CompareMode {
 pub struct VerifiedBlob(Arc<ChunkTable>);
 
 impl VerifiedBlob {
+    /// Takes the chunks of a blob that is not read again.
+    pub(crate) fn assumed(chunks: Arc<ChunkTable>) -> Self {
+        Self(chunks)
+    }
+
     /// Returns the digest and plain length of a chunk.
     fn get(&self, extent: &Extent) -> Option<(Digest, u64)> {
         let chunk = self.0.at(extent.chunk, extent.plain.start)?;

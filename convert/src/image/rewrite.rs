@@ -12,15 +12,15 @@ use crate::recipe::Recipe;
 use crate::tree::nodes;
 
 /// The contents of a bootstrap, except its blob table.
-pub(super) struct Rewriter {
-    pub(super) tree: Tree,
-    pub(super) recipe: Recipe,
-    prefetch: Vec<PathBuf>,
+pub(crate) struct Rewriter {
+    pub(crate) tree: Tree,
+    pub(crate) recipe: Recipe,
+    pub(crate) prefetch: Vec<PathBuf>,
     style: Style,
 }
 
 impl Rewriter {
-    pub(super) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
+    pub(crate) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
         // Link counts include names that upper layers removed.
         let mut names: HashMap<NodeId, u32> = HashMap::new();

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -12,7 +11,7 @@ use nydus_rafs::{Attr, Bootstrap, Ino, Kind};
 use nydus_registry::Config;
 
 use super::contents::Contents;
-use crate::layer::IMPLIED_XATTR;
+use crate::layer::{IMPLIED_XATTR, acl};
 use crate::tar::write::{self, Header};
 
 /// Writes the files of `image` as a pax tar to `output`, which may be a pipe.
@@ -23,35 +22,47 @@ use crate::tar::write::{self, Header};
 ///
 /// If the image or a blob is damaged or missing, or the tar cannot be written.
 pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &Config, output: &Path) -> anyhow::Result<()> {
-    let contents = Contents::open(image, backend)?;
-    let file = super::output::open_stream(output)?;
-    let mut unpacker = Unpacker { contents, out: BufWriter::with_capacity(256 << 10, file), names: HashMap::new() };
-    let root = unpacker.contents.image.root();
-    unpacker.directory(root)?;
+    let mut contents = Contents::open(image, backend)?;
+    let out = BufWriter::with_capacity(256 << 10, super::output::open_stream(output)?);
+    let mut unpacker = Unpacker { contents: &mut contents, out, names: HashMap::new(), is_layer: false };
+    unpacker.all()?;
     let context = || format!("writing {}", output.display());
     write::end(&mut unpacker.out).with_context(context)?;
     unpacker.out.flush().with_context(context)
 }
 
-struct Unpacker {
-    contents: Contents,
-    out: BufWriter<File>,
-    /// The first path of each hard-linked file.
-    names: HashMap<Ino, PathBuf>,
+/// Writes the files of an image as a tar that containerd unpacks to the same tree.
+pub(crate) fn layer(contents: &mut Contents, out: impl Write) -> anyhow::Result<()> {
+    let mut unpacker = Unpacker { contents, out, names: HashMap::new(), is_layer: true };
+    unpacker.all()?;
+    write::end(&mut unpacker.out).context("writing the layer")
 }
 
-impl Unpacker {
-    /// Writes everything below a directory, depth first.
-    fn directory(&mut self, root: Ino) -> anyhow::Result<()> {
-        let mut open = self.children(root, Path::new(""))?;
+struct Unpacker<'c, W> {
+    contents: &'c mut Contents,
+    out: W,
+    /// The first path of each hard-linked file.
+    names: HashMap<Ino, PathBuf>,
+    /// Whether default ACLs are set last, in second entries of their directories, so that no file inherits one.
+    is_layer: bool,
+}
+
+impl<W: Write> Unpacker<'_, W> {
+    /// Writes everything below the root, depth first.
+    fn all(&mut self) -> anyhow::Result<()> {
+        let (mut open, mut again) = (self.children(self.contents.image.root(), Path::new(""))?, Vec::new());
         while let Some((ino, path)) = open.pop() {
             let attr = self.contents.image.attr(ino)?;
-            self.entry(attr, &path).with_context(|| format!("unpacking /{}", path.display()))?;
-            if attr.kind == Kind::Directory {
+            let is_dir = attr.kind == Kind::Directory;
+            let defers =
+                is_dir && self.is_layer && self.contents.image.xattrs(ino)?.iter().any(|it| it.0 == acl::DEFAULT);
+            self.entry(attr, &path, defers).with_context(|| format!("unpacking /{}", path.display()))?;
+            if is_dir {
                 open.extend(self.children(ino, &path)?);
             }
+            again.extend(defers.then_some((attr, path)));
         }
-        Ok(())
+        again.into_iter().try_for_each(|(attr, path)| self.entry(attr, &path, false))
     }
 
     /// Returns the entries of a directory in reverse order.
@@ -67,12 +78,12 @@ impl Unpacker {
         Ok(children)
     }
 
-    fn entry(&mut self, attr: Attr, path: &Path) -> anyhow::Result<()> {
+    fn entry(&mut self, attr: Attr, path: &Path, defers_acl: bool) -> anyhow::Result<()> {
         let image = &self.contents.image;
         let mut name = path.as_os_str().as_bytes().to_vec();
         let mut xattrs = image.xattrs(attr.ino)?;
         // This marker is for merging, and not an attribute of the file.
-        xattrs.retain(|(name, _)| name != IMPLIED_XATTR);
+        xattrs.retain(|(name, _)| name != IMPLIED_XATTR && !(defers_acl && name == acl::DEFAULT));
         let mut header = Header {
             mode: u32::from(attr.permissions),
             uid: attr.uid.unwrap_or(0),

@@ -237,7 +237,7 @@ fn stat_of(metadata: &fs::Metadata) -> Stat {
     }
 }
 
-fn xattrs_of(path: &Path) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
+pub(crate) fn xattrs_of(path: &Path) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
     let names = match xattr::list(path) {
         Ok(names) => names,
         Err(error) if error.kind() == io::ErrorKind::Unsupported => return Ok(BTreeMap::new()),

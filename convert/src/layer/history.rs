@@ -12,7 +12,7 @@ use nydus_rafs::NodeId;
 use super::acl;
 
 /// Holds only the exceptions. Any other node was created in its current directory, whose default ACL did not change.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
     /// The original directory of each hard-linked file.
     origin_dirs: BTreeMap<NodeId, NodeId>,

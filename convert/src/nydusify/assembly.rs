@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +13,8 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobInfo, ChunkTable, Digest, NodeId, NodeKind, Tree};
 
+use super::base::Base;
+use super::blob_file::BlobFile;
 use super::bundle::{self, Member};
 use super::layer::ConvertedLayer;
 use super::spool::Spool;
@@ -29,8 +30,8 @@ use crate::verify::Inventory;
 struct ImageBlob {
     info: BlobInfo,
     chunks: Arc<ChunkTable>,
-    /// The digest and spool file of the new blob; `None` for a dictionary blob.
-    built: Option<(Digest, Arc<File>)>,
+    /// The blob of a converted layer; `None` for a dictionary blob.
+    built: Option<BlobFile>,
 }
 
 /// The result of [`merge`].
@@ -60,6 +61,8 @@ struct SpooledContents<'m> {
     last: Option<(ChunkRef, Vec<u8>)>,
     /// A blob number and its decoder.
     decoder: (u16, Decoder),
+    /// A failed read, which must not pass as another prediction.
+    error: Option<anyhow::Error>,
 }
 
 impl SpooledContents<'_> {
@@ -68,8 +71,8 @@ impl SpooledContents<'_> {
             let blob = self.blobs.get(usize::from(reference.blob))?;
             let chunk = blob.chunks.all().get(usize::try_from(reference.chunk.0).ok()?)?;
             let chunk = Some(chunk).filter(|chunk| chunk.index == reference.chunk)?;
-            let mut stored = vec![0; usize::try_from(chunk.stored.end - chunk.stored.start).ok()?];
-            blob.built.as_ref()?.1.read_exact_at(&mut stored, chunk.stored.start).ok()?;
+            let file = blob.built.as_ref().filter(|_| !blob.info.has(features::SEPARATE) && self.error.is_none())?;
+            let stored = file.read(chunk.stored.clone()).map_err(|error| self.error = Some(error)).ok()?;
             if self.decoder.0 != reference.blob {
                 self.decoder = (reference.blob, Decoder::default());
             }
@@ -98,9 +101,9 @@ impl predict::Contents for SpooledContents<'_> {
     }
 }
 
-/// Merges the layers and writes the bootstrap layer to `out`.
+/// Merges the layers and writes the bootstrap layer to `out`. The blobs of `base` are those of `dictionary`.
 pub(super) fn merge(
-    built: Vec<ConvertedLayer>,
+    (base, built): (Option<Base>, Vec<ConvertedLayer>),
     dictionary: &Dictionary,
     recipe: Recipe,
     prefetch: Prefetch<'_>,
@@ -114,17 +117,21 @@ pub(super) fn merge(
     let mut by_digest: HashMap<Digest, u16> = HashMap::new();
     // The blob number of each layer: two layers may produce the same blob.
     let mut blob_of = Vec::new();
-    for (index, built) in built.into_iter().enumerate() {
+    let mut inherited = Vec::new();
+    if let Some(Base { files, members, .. }) = base {
+        layers.push(files.0);
+        bodies.push(files.1);
+        blob_of.push(0);
+        blobs.push(None);
+        inherited = members;
+    }
+    for built in built {
         let ConvertedLayer { layer, bodies: layer_bodies, info, chunks, file, digest, .. } = built;
         layers.push(layer);
         bodies.push(layer_bodies);
-        let index = u16::try_from(index).context("an image has at most 65,535 layers")?;
+        let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
         blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob {
-            info: with_final_digest(info, digest),
-            chunks,
-            built: Some((digest, file)),
-        }));
+        blobs.push(info.map(|info| ImageBlob { info: with_final_digest(info, digest), chunks, built: Some(file) }));
     }
     for known in dictionary.blobs() {
         blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
@@ -148,8 +155,12 @@ pub(super) fn merge(
         Prefetch::Startup(command) => {
             let chunk_size = u64::from(recipe.chunk_size);
             let decoder = (0, Decoder::default());
-            let mut contents = SpooledContents { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder };
+            let mut contents =
+                SpooledContents { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder, error: None };
             predicted = predict::predict(&merged.tree, command, &mut contents);
+            if let Some(error) = contents.error {
+                return Err(error.context("predicting the startup files"));
+            }
             tracing::debug!(files = predicted.len(), "startup files predicted");
             &predicted
         }
@@ -167,11 +178,12 @@ pub(super) fn merge(
     allocator::trim_heap(boot.len());
     let mut members = vec![Member::bootstrap(&mut boot)?];
     for blob in &used {
-        if let (Some(_), Some((_, file))) = (&blob.info.table, &blob.built) {
+        if let (Some(_), Some(file)) = (&blob.info.table, &blob.built) {
             let (name, bytes) = table_file(&blob.info, file)?;
             members.push(Member::new(name, bytes));
         }
     }
+    members.extend(inherited.into_iter().map(|(name, bytes)| Member::new(name, bytes)));
     let bundle = bundle::pack_into(out, members)
         .with_context(|| format!("packing the bootstrap layer in the work directory {}", work_dir.display()))?;
     let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
@@ -192,9 +204,8 @@ pub(super) fn with_final_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
 }
 
 /// Reads a blob's chunk table from `object`, and returns its file name and contents for the bootstrap layer.
-pub(super) fn table_file(info: &BlobInfo, object: &File) -> anyhow::Result<(String, Vec<u8>)> {
+pub(super) fn table_file(info: &BlobInfo, object: &BlobFile) -> anyhow::Result<(String, Vec<u8>)> {
     let range = info.table.as_ref().context("a blob without a chunk table")?.with_header();
-    let mut stored = vec![0; usize::try_from(range.end - range.start)?];
-    object.read_exact_at(&mut stored, range.start).context("reading a chunk table back")?;
+    let stored = object.read(range).context("reading a chunk table back")?;
     Ok((format!("image/{}", BlobTable::file_name(&info.table_object())), BlobTable::to_file(info, &stored)?))
 }

@@ -85,7 +85,7 @@ impl ChunkDict {
         })?;
         let blob = Descriptor::blob(&digest, size);
         if self.place.is_some() {
-            let to = Destination::new(destination.location.clone(), destination.name.clone(), location);
+            let to = destination.with_origin(location);
             to.copy_blob(location, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
         }
         Ok(blob)

@@ -6,10 +6,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bytes::Bytes;
 use nydus_rafs::Version;
+use serde_json::{Map, Value, json};
 
 use super::bundle::Bundle;
 use super::push::{Destination, EarlyUpload};
 use crate::oci::{Annotations, Descriptor, Index, Manifest, names};
+
+/// Marks the history entry of a bootstrap layer.
+const BOOTSTRAP_COMMENT: &str = "Nydus Bootstrap Layer";
 
 /// A pushed image that still lacks its manifest.
 pub(super) struct Draft {
@@ -26,7 +30,7 @@ impl Draft {
         (bundle, early): (&Bundle<Arc<File>>, Option<EarlyUpload>),
         version: Version,
         docker: bool,
-        config: &mut serde_json::Value,
+        config: &mut Value,
     ) -> anyhow::Result<Self> {
         let diff_ids: Vec<String> = layers.iter().map(|layer| layer.digest.clone()).collect();
         let media_type = if docker { names::DOCKER_LAYER_GZIP } else { names::OCI_LAYER_GZIP };
@@ -70,18 +74,40 @@ impl Draft {
     }
 }
 
-fn extend_config(config: &mut serde_json::Value, mut diff_ids: Vec<String>, bootstrap: String) -> anyhow::Result<()> {
+fn extend_config(config: &mut Value, mut diff_ids: Vec<String>, bootstrap: String) -> anyhow::Result<()> {
     diff_ids.push(bootstrap);
     let object = config.as_object_mut().context("the image's configuration is not an object")?;
-    let mut entry = serde_json::json!({ "created_by": "Nydus Converter", "comment": "Nydus Bootstrap Layer" });
+    let mut entry = json!({ "created_by": "Nydus Converter", "comment": BOOTSTRAP_COMMENT });
     // nerdctl reads the last entry's time without checking that it exists. Using the source's time keeps the image reproducible.
     let created = object.get("created").filter(|created| created.is_string()).cloned();
     entry["created"] = created.unwrap_or_else(|| "1970-01-01T00:00:00Z".into());
-    match object.entry("history").or_insert_with(|| serde_json::json!([])) {
-        serde_json::Value::Array(history) => history.push(entry),
-        other => *other = serde_json::json!([entry]),
+    match object.entry("history").or_insert_with(|| json!([])) {
+        Value::Array(history) => history.push(entry),
+        other => *other = json!([entry]),
     }
-    let rootfs = object.entry("rootfs").or_insert_with(|| serde_json::json!({ "type": "layers" }));
+    set_layers(object, diff_ids)
+}
+
+/// Adapts the configuration of a Nydus image whose bootstrap and blobs have become one plain layer.
+pub(super) fn reverse_config(config: &mut Value, diff_ids: Vec<String>) -> anyhow::Result<()> {
+    let object = config.as_object_mut().context("the image's configuration is not an object")?;
+    let mut history = object.get_mut("history").and_then(Value::as_array_mut).into_iter().flatten();
+    if let Some(entry) = history.rfind(|entry| entry["comment"] == BOOTSTRAP_COMMENT) {
+        (entry["created_by"], entry["comment"]) = ("nydusify convert --reverse".into(), "Unpacked Nydus image".into());
+    }
+    set_layers(object, diff_ids)
+}
+
+/// Sets the diff IDs. Docker refuses a history with more layers, so its surplus entries are marked as empty: those of replaced
+/// bootstraps, then the oldest.
+fn set_layers(config: &mut Map<String, Value>, diff_ids: Vec<String>) -> anyhow::Result<()> {
+    let history = config.get_mut("history").and_then(Value::as_array_mut).into_iter().flatten();
+    let mut layers: Vec<_> = history.filter(|entry| entry.is_object() && entry["empty_layer"] != true).collect();
+    let surplus = layers.len().saturating_sub(diff_ids.len());
+    layers.pop();
+    layers.sort_by_key(|entry| entry["comment"] != BOOTSTRAP_COMMENT);
+    layers.into_iter().take(surplus).for_each(|entry| entry["empty_layer"] = true.into());
+    let rootfs = config.entry("rootfs").or_insert_with(|| json!({ "type": "layers" }));
     let rootfs = rootfs.as_object_mut().context("rootfs of the image's configuration is not an object")?;
     rootfs.insert("diff_ids".into(), diff_ids.into());
     Ok(())

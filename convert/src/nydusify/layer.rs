@@ -14,6 +14,8 @@ use nydus_rafs::{BlobInfo, ChunkTable, Compressor, Digest, Version};
 use tokio::sync::{mpsc, oneshot};
 
 use super::artifact::{self, Group};
+use super::blob_file::BlobFile;
+use super::convert::Request;
 use super::download::{DownloadReader, channel, fetch, require_sha256};
 use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact, split};
 use super::location::Location;
@@ -38,6 +40,8 @@ pub(super) enum Input {
     Layer { layer: Box<Descriptor>, diff_id: String },
     /// Layers of an artifact.
     Files(Group),
+    /// The uncompressed tar of a container's changes. `layer` has its size, and a name for messages.
+    Changes { layer: Box<Descriptor>, file: Arc<File> },
 }
 
 impl Input {
@@ -63,7 +67,7 @@ impl Input {
     /// Returns the layer, or the first of several.
     pub(super) fn layer(&self) -> &Descriptor {
         match self {
-            Self::Layer { layer, .. } => layer,
+            Self::Layer { layer, .. } | Self::Changes { layer, .. } => layer,
             Self::Files(group) => group.first(),
         }
     }
@@ -71,7 +75,7 @@ impl Input {
     /// Returns the stored size.
     pub(super) fn size(&self) -> u64 {
         match self {
-            Self::Layer { layer, .. } => layer.size,
+            Self::Layer { layer, .. } | Self::Changes { layer, .. } => layer.size,
             Self::Files(group) => group.size(),
         }
     }
@@ -81,6 +85,7 @@ impl Input {
         match self {
             Self::Layer { layer, .. } => error.context(layer.to_string()),
             Self::Files(_) => error,
+            Self::Changes { .. } => error.context("the container's changes"),
         }
     }
 }
@@ -94,9 +99,8 @@ pub(super) struct ConvertedLayer {
     pub(super) info: Option<BlobInfo>,
     pub(super) chunks: Arc<ChunkTable>,
     /// The blob.
-    pub(super) file: Arc<File>,
+    pub(super) file: BlobFile,
     pub(super) digest: Digest,
-    pub(super) size: u64,
     /// The referenced layer, if the data stays there.
     pub(super) original: Option<Descriptor>,
 }
@@ -154,6 +158,11 @@ pub(super) async fn convert_layer(
             }
             converted
         }
+        Input::Changes { layer, file } => {
+            let (input, weight) = (bar.counting(Arc::clone(file)), layer.size);
+            let work = move || convert(&build, (input, out), Some(LayerCompression::Plain), (rules, weight), false);
+            while_fetching(async { Ok(()) }, cpu_priority, work).await?.0
+        }
         Input::Files(group) => {
             // Each waiting reader buffers data, so the downloads stay only one layer ahead.
             let (sender, readers) = mpsc::channel(1);
@@ -210,7 +219,7 @@ fn convert_files(
 /// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
 fn convert(
     build: &BuildContext,
-    (input, out): (DownloadReader, Spool),
+    (input, out): (impl Read + Send, Spool),
     declared_compression: Option<LayerCompression>,
     (rules, weight): (Rules, u64),
     check: bool,
@@ -252,6 +261,20 @@ fn refer(
 }
 
 impl BuildContext {
+    /// Starts the worker threads of a conversion, and loads its chunk dictionary.
+    pub(super) async fn of(request: &Request) -> anyhow::Result<Self> {
+        Ok(Self {
+            pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
+            recipe: request.recipe,
+            refer: request.refer,
+            dictionary: match &request.dictionary {
+                Some(known) => Arc::new(known.load(request.recipe).await?),
+                None => Arc::default(),
+            },
+            work_dir: Arc::from(request.work_dir.as_path()),
+        })
+    }
+
     /// Returns a context that only computes the digests of files, with the algorithm and chunk size of `like`.
     pub(super) fn for_digests(like: Recipe, work_dir: &Path) -> anyhow::Result<Self> {
         let Recipe { algorithm, chunk_size, .. } = like;
@@ -321,6 +344,6 @@ impl BuildContext {
         let Finished { out, digest, size, .. } = finished;
         let file = out.end().with_context(|| self.error_context())?;
         allocator::trim_heap(len);
-        Ok(ConvertedLayer { layer, bodies, info, chunks, file, digest, size, original })
+        Ok(ConvertedLayer { layer, bodies, info, chunks, file: BlobFile::complete(file, size), digest, original })
     }
 }

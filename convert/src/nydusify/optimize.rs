@@ -13,6 +13,7 @@ use nydus_registry::registry::Reference;
 use nydus_registry::{Config, Credential};
 
 use super::assembly::table_file;
+use super::blob_file::BlobFile;
 use super::bundle::{self, BOOTSTRAP, Member};
 use super::copy;
 use super::draft::Draft;
@@ -94,7 +95,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     members.insert(0, (BOOTSTRAP.to_owned(), bootstrap.clone()));
     members.retain(|(name, _)| name != LIST);
     if info.table.is_some() {
-        members.push(table_file(&info, &file)?);
+        members.push(table_file(&info, &BlobFile::complete(file, size))?);
     }
     members.push((LIST.to_owned(), request.list.clone()));
     let bundle = tokio::task::spawn_blocking({

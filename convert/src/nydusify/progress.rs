@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write};
 
-use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressStyle};
 
 /// The bars of a run.
 #[derive(Debug, Clone)]
@@ -54,6 +54,11 @@ impl LayerBar {
 
     pub(super) fn add(&self, bytes: u64) {
         self.bar.inc(bytes);
+    }
+
+    /// Returns a reader that advances the bar.
+    pub(super) fn counting<R: io::Read>(&self, reader: R) -> ProgressBarIter<R> {
+        self.bar.wrap_read(reader)
     }
 
     pub(super) fn set_status(&self, what: &'static str) {

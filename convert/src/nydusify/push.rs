@@ -58,6 +58,11 @@ impl Destination {
         Self { location, name, sibling, rejected_sizes: Arc::default() }
     }
 
+    /// Returns the same destination for blobs that come from `origin`.
+    pub(super) fn with_origin(&self, origin: &Location) -> Self {
+        Self { sibling: Self::new(self.location.clone(), self.name.clone(), origin).sibling, ..self.clone() }
+    }
+
     /// Returns whether the target is a repository without tags, which is assumed to have no blobs.
     pub(super) async fn is_new(&self) -> bool {
         let Location::Repository { client, name } = &self.location else { return false };

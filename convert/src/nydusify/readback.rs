@@ -70,6 +70,11 @@ pub(super) struct CheckedBlob {
 }
 
 impl CheckedBlob {
+    /// Accepts a blob that an earlier conversion has made, and that the target has under its digest.
+    pub(super) fn present(info: BlobInfo, chunks: Arc<ChunkTable>) -> Self {
+        Self { info, verified: VerifiedBlob::assumed(chunks), cpu: Duration::ZERO }
+    }
+
     pub(super) fn id(&self) -> &BlobId {
         &self.info.id
     }

@@ -1,11 +1,14 @@
 //! The commands of `nydusify`, against a registry with the smoke image.
 
 mod artifacts;
+mod cache;
 mod check;
 mod chunk_dict;
+mod commit;
 mod formats;
 mod index;
 mod optimize;
+mod reverse;
 mod transfer;
 
 use std::path::Path;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
-use nydus_convert::nydusify::convert::{self, Metrics, Request};
+use nydus_convert::nydusify::convert::{self, BuildCache, Metrics, Options, Request};
 use nydus_convert::nydusify::dictionary::{ChunkDict, ChunkDictRef};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_convert::nydusify::reverse::reverse;
 use nydus_convert::pack::Recipe;
 use nydus_convert::prefetch::patterns;
 use nydus_rafs::codec::Search;
@@ -104,8 +105,56 @@ pub(crate) struct Convert {
     /// Index the original gzip layers instead of repacking them; they are copied to the target unchanged
     #[arg(long, env = "OCI_REF")]
     oci_ref: bool,
+    /// Convert a RAFS image to a plain one
+    #[arg(long, env = "REVERSE", conflicts_with_all = ["oci_ref", "merge_platform", "with_referrer", "chunk_dict", "build_cache", "build_cache_tag"])]
+    reverse: bool,
+    #[command(flatten)]
+    cache: CacheFlags,
     #[command(flatten)]
     unsupported: UnsupportedFlags,
+}
+
+#[derive(Debug, Args)]
+struct CacheFlags {
+    /// Image that records converted layers, so that later conversions skip them
+    #[arg(long, env = "BUILD_CACHE", conflicts_with = "build_cache_tag")]
+    build_cache: Option<Reference>,
+    /// Like --build-cache, with this tag in the target's repository
+    #[arg(long, env = "BUILD_CACHE_TAG")]
+    build_cache_tag: Option<String>,
+    /// Use only the records of this version; another one starts afresh
+    #[arg(long, env = "BUILD_CACHE_VERSION", default_value = "v1")]
+    build_cache_version: String,
+    /// Do not check the certificate of the build cache's registry; plain HTTP is tried as well
+    #[arg(long, env = "BUILD_CACHE_INSECURE")]
+    build_cache_insecure: bool,
+    /// Number of layers that the build cache keeps
+    #[arg(long, env = "BUILD_CACHE_MAX_RECORDS", default_value_t = 200, value_parser = clap::value_parser!(u8).range(1..=200))]
+    build_cache_max_records: u8,
+}
+
+impl CacheFlags {
+    /// Returns the build cache of a conversion to `target`, if the flags name one.
+    async fn cache(&self, target: &Endpoint) -> anyhow::Result<Option<BuildCache>> {
+        let repository = format!("{}/{}", target.name.registry(), target.name.repository());
+        let name: Reference = match (&self.build_cache, &self.build_cache_tag) {
+            (Some(name), _) => name.clone(),
+            (None, Some(_)) if target.archive.is_some() => bail!("an archive has no repository; use --build-cache"),
+            (None, Some(tag)) => format!("{repository}:{tag}").parse()?,
+            (None, None) => return Ok(None),
+        };
+        let is_beside = name.registry() == target.name.registry();
+        if name.digest().is_some()
+            || is_beside && name.repository() == target.name.repository() && name.target() == target.name.target()
+        {
+            bail!("{name} cannot be the build cache: name a tag other than the target's");
+        }
+        let insecure = self.build_cache_insecure || is_beside && target.insecure;
+        let location =
+            Endpoint { name: name.clone(), archive: None, insecure, plain_http: target.plain_http }.target().await?;
+        let (version, max_records) = (self.build_cache_version.clone(), self.build_cache_max_records.into());
+        Ok(Some(BuildCache { name, location, version, max_records }))
+    }
 }
 
 /// Upstream flags that have no effect here. They are accepted with a warning.
@@ -154,18 +203,6 @@ struct UnsupportedFlags {
     backend_config_file: Option<PathBuf>,
     #[arg(long, env = "BACKEND_FORCE_PUSH", hide = true)]
     backend_force_push: bool,
-    #[arg(long, env = "BUILD_CACHE", hide = true)]
-    build_cache: Option<String>,
-    #[arg(long, env = "BUILD_CACHE_TAG", hide = true)]
-    build_cache_tag: Option<String>,
-    #[arg(long, env = "BUILD_CACHE_VERSION", default_value = "v1", hide = true)]
-    build_cache_version: String,
-    #[arg(long, env = "BUILD_CACHE_INSECURE", hide = true)]
-    build_cache_insecure: bool,
-    #[arg(long, env = "BUILD_CACHE_MAX_RECORDS", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=200), hide = true)]
-    build_cache_max_records: u32,
-    #[arg(long, env = "REVERSE", hide = true)]
-    reverse: bool,
 }
 
 impl UnsupportedFlags {
@@ -178,9 +215,6 @@ impl UnsupportedFlags {
             ("--backend-config", self.backend_config.is_some()),
             ("--backend-config-file", self.backend_config_file.is_some()),
             ("--backend-force-push", self.backend_force_push),
-            ("--build-cache", self.build_cache.is_some()),
-            ("--build-cache-tag", self.build_cache_tag.is_some()),
-            ("--reverse", self.reverse),
         ];
         is_set.into_iter().find_map(|(flag, is_set)| is_set.then_some(flag))
     }
@@ -239,7 +273,11 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         verify: !flags.no_verify,
     };
     let mut metrics = Metrics::default();
-    let outcome = convert::convert(&request, progress, &mut metrics).await;
+    let options = Options { cache: flags.cache.cache(&to).await.context("--build-cache")? };
+    let outcome = match flags.reverse {
+        true => reverse(&request, progress, &mut metrics).await,
+        false => convert::convert_with(&request, &options, progress, &mut metrics).await,
+    };
     let saved = report.map(|report| report.save(outcome.is_ok().then_some(&metrics))).transpose();
     let outcome = outcome.map_err(|error| with_auth_hint(error, &[&from, &to]));
     let digest = outcome.with_context(|| format!("converting {} to {}", request.source, request.target))?;
@@ -355,14 +393,5 @@ mod tests {
         assert_eq!(flags.unsupported.first_set(), None);
         assert_eq!((flags.compressor, flags.fs_chunk_size), (Compression::Zstd, ChunkSize::DEFAULT));
         assert!(!flags.prefetch_patterns && flags.prefetch_dir.is_none(), "nothing is prefetched unless asked");
-    }
-
-    #[test]
-    fn unsupported_flags_are_named() {
-        assert_eq!(flags(&["--target", "t", "--reverse"]).unsupported.first_set(), Some("--reverse"));
-        let two = ["--backend-type", "--build-cache"];
-        for flag in two {
-            assert_eq!(flags(&["--target", "t", flag, "0x1000"]).unsupported.first_set(), Some(flag));
-        }
     }
 }

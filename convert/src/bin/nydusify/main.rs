@@ -2,6 +2,7 @@
 
 mod check;
 mod chunkdict;
+mod commit;
 mod convert;
 mod copy;
 mod endpoint;
@@ -21,6 +22,7 @@ use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Su
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::go_flags::{self, Takes, Word};
 use nydus_registry::text::{self, OneLine};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Convert container images to the Nydus (RAFS) format.
 #[derive(Debug, Parser)]
@@ -61,8 +63,8 @@ enum Command {
     Build(Rest),
     /// Copy the startup files of a RAFS image into a separate blob
     Optimize(Box<optimize::Optimize>),
-    /// Commit a container to an image (not supported yet)
-    Commit(Rest),
+    /// Make a RAFS image of a container, with its changes
+    Commit(Box<commit::Commit>),
     /// Create chunk dictionaries
     Chunkdict(Box<chunkdict::Chunkdict>),
 }
@@ -151,13 +153,25 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),
         Command::Build(_) => unsupported("build"),
         Command::Optimize(flags) => runtime.block_on(optimize::run(&flags, progress)),
-        Command::Commit(_) => unsupported("commit"),
+        Command::Commit(flags) => runtime.block_on(commit::run(&flags, progress)),
         Command::Chunkdict(flags) => runtime.block_on(chunkdict::run(&flags, progress)),
     }
 }
 
 fn unsupported(command: &str) -> anyhow::Result<()> {
     bail!("`nydusify {command}` is not supported yet; use upstream nydusify")
+}
+
+/// Returns a future that completes at SIGINT or SIGTERM, which no longer end the process.
+fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
 }
 
 fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {

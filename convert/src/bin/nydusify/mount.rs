@@ -7,7 +7,6 @@ use clap::Args;
 use nydus_convert::nydusify::mount::{self, Request};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};
 use crate::flags::OnePlatform;
@@ -67,14 +66,6 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         work_dir: std::path::absolute(own.path()).context("--work-dir")?,
         nydusd,
     };
-    let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
-    let shutdown = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
-    let mounted = mount::mount(&request, shutdown).await;
+    let mounted = mount::mount(&request, crate::shutdown()?).await;
     mounted.map_err(|error| with_auth_hint(error, &[&target])).with_context(|| format!("mounting {}", flags.target))
 }

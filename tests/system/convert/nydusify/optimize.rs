@@ -55,7 +55,8 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
         }
         let tables = names.iter().filter(|name| name.ends_with(".blob.meta")).count();
         ensure!(names.iter().any(|name| name == "image/prefetch.files"), "{name}: {names:?}");
-        ensure!(tables == if name == "five" { 0 } else { new.len() - 1 }, "{name}: {names:?}");
+        let blobs = opened(&after.bootstrap)?.blobs().len();
+        ensure!(tables == if name == "five" { 0 } else { blobs }, "{name}: {names:?}");
     }
     let error_of = |result: Result<String>| result.err().map(|error| format!("{error:#}")).unwrap_or_default();
     std::fs::write(&list, "/nowhere\n")?;

@@ -1,0 +1,373 @@
+//! The conversion of one platform.
+//!
+//! The layers are fetched and converted concurrently, largest first, as many as memory allows. If the target repository is empty, each blob
+//! is uploaded while it is built; otherwise only if its digest is missing there. It is read back and verified while other layers are
+//! converted.
+//!
+//! [`crate::overlay`] then merges the trees into the bootstrap, which is also pushed, read back and compared with the source
+//! ([`crate::verify`]).
+
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use nydus_rafs::{BlobInfo, ChunkTable};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::assembly::{self, Prefetch};
+use super::base::Base;
+use super::blob_file::BlobFile;
+use super::cache::Cache;
+use super::convert::{Metrics, Request, VERIFY_FAILED, nanos};
+use super::copy;
+use super::draft::Draft;
+use super::fetch::{self, FetchedManifest};
+use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
+use super::progress::{LayerBar, Progress};
+use super::push::{Destination, EarlyUpload};
+use super::readback::{self, CheckedBlob};
+use super::retry::with_retry;
+use crate::layer::Rules;
+use crate::oci::{Descriptor, names};
+use crate::pack::chunks_in_memory;
+use crate::prefetch::predict;
+use crate::verify::{CompareMode, Inventory};
+
+/// The memory budget for chunks in flight, in bytes. Trees and the program itself come on top.
+const CHUNK_MEMORY: u64 = 40 << 20;
+
+/// The limit of concurrent conversions, and of concurrent uploads. More would only slow each one down.
+const MAX_LAYERS: u64 = 4;
+
+/// A manifest of the target, not pushed yet.
+pub(super) struct Converted {
+    pub(super) descriptor: Descriptor,
+    pub(super) bytes: Bytes,
+}
+
+/// What the conversion of a platform needs.
+pub(super) struct Conversion<'r> {
+    pub(super) request: &'r Request,
+    pub(super) build: BuildContext,
+    pub(super) destination: &'r Destination,
+    pub(super) cache: Option<&'r Cache<'r>>,
+    /// Whether blobs are uploaded while they are built.
+    pub(super) upload_early: bool,
+    pub(super) progress: &'r Progress,
+}
+
+impl Conversion<'_> {
+    /// Converts the plain layers of `source`, and above them the tar of a container's `changes`.
+    pub(super) async fn run(
+        mut self,
+        source: FetchedManifest,
+        changes: Option<Arc<File>>,
+        metrics: &mut Metrics,
+    ) -> anyhow::Result<Converted> {
+        let (nydus, plain) = fetch::split(&source)?;
+        if !nydus.is_empty() && plain.is_empty() && changes.is_none() {
+            tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
+            let Request { origin, work_dir, .. } = self.request;
+            copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
+            return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
+        }
+        let start = Instant::now();
+        let (mut config, mut inputs) = Input::all(&self.request.origin, &source).await?;
+        let is_commit = changes.is_some();
+        if let Some(file) = changes {
+            let layer = Box::new(Descriptor::new("", "changes", file.metadata()?.len()));
+            inputs.push(Input::Changes { layer, file });
+            if let Some(history) = config.get_mut("history").and_then(serde_json::Value::as_array_mut) {
+                history.push(serde_json::json!({ "created_by": "nydusify commit" }));
+            }
+        }
+        let nydus = nydus.to_vec();
+        let (base, mut checked) = self.base(&nydus).await.context("reading the Nydus layers of the source")?;
+        let FetchedManifest { descriptor, manifest, .. } = source;
+        metrics.source_pull_elapsed += nanos(start.elapsed());
+        let start = Instant::now();
+        metrics.source_image_size += manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
+        let docker = !self.request.oci && manifest.media_type == names::DOCKER_MANIFEST;
+        let (converted, receivers) = inputs.iter().map(|_| oneshot::channel()).unzip();
+        let lowest = if base.is_some() { Rules::Upper } else { Rules::Lowest };
+        let below = nydus.split_last().map_or(&[][..], |(_, blobs)| blobs);
+        let ((built, pushed), assembled) = tokio::try_join!(
+            async { Ok((self.layers(&inputs, lowest, converted).await?, start.elapsed())) },
+            self.assemble((base, below), receivers, &mut config, docker)
+        )?;
+        checked.extend(built);
+        let Assembled { mut draft, source } = assembled;
+        let earlier = nydus.last().and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS)).cloned();
+        let own = is_commit.then(|| draft.layers[below.len() + inputs.len() - 1].digest.clone());
+        let commits: Vec<_> = earlier.into_iter().chain(own).collect();
+        if let Some(bootstrap) = draft.layers.last_mut().filter(|_| !commits.is_empty()) {
+            bootstrap.annotations.insert(names::ANNOTATION_COMMIT_BLOBS.into(), commits.join(","));
+        }
+        metrics.conversion_elapsed += nanos(pushed);
+        metrics.target_push_elapsed += nanos(start.elapsed().saturating_sub(pushed));
+        metrics.target_image_size += draft.layers.iter().map(|layer| layer.size).sum::<u64>();
+
+        if let Some(source) = source {
+            let start = Instant::now();
+            let location = &self.destination.location;
+            let bootstrap = draft.layers.last().context("an image without a bootstrap layer")?;
+            let verify = async {
+                let image = readback::bootstrap(location, bootstrap).await?;
+                let concurrency = self.build.pool.threads();
+                let options = (self.build.recipe.algorithm, CompareMode::Everything);
+                let checked = checked.into_iter().map(|checked| (checked.id().clone(), checked)).collect();
+                readback::compare(location, image, source, options, concurrency, checked).await
+            };
+            let (entries, cpu) = verify.await.context(VERIFY_FAILED)?;
+            metrics.verify_elapsed += nanos(start.elapsed());
+            metrics.verify_cpu += nanos(cpu);
+            tracing::info!(
+                entries,
+                seconds = %format_args!("{:.3}", start.elapsed().as_secs_f32()),
+                cpu_seconds = %format_args!("{:.3}", cpu.as_secs_f32()),
+                "pushed image verified: it equals the source"
+            );
+        } else {
+            tracing::warn!("pushed image not verified (--no-verify)");
+        }
+
+        let media_type = if docker { names::DOCKER_MANIFEST } else { names::OCI_MANIFEST };
+        let config_type = match (self.request.merge_platform, docker) {
+            (true, _) => names::NYDUS_CONFIG,
+            (false, true) => names::DOCKER_CONFIG,
+            (false, false) => names::OCI_CONFIG,
+        };
+        let subject = Descriptor { platform: None, ..descriptor.clone() };
+        let mut annotations = manifest.annotations;
+        annotations.insert(names::ANNOTATION_SOURCE_DIGEST.into(), descriptor.digest.clone());
+        annotations.insert(names::ANNOTATION_SOURCE_REFERENCE.into(), self.request.source.to_string());
+        annotations.insert(names::ANNOTATION_FS_VERSION.into(), self.build.recipe.version.number().to_string());
+        annotations.insert(names::ANNOTATION_BUILDER.into(), format!("v{}", env!("CARGO_PKG_VERSION")));
+        let subject = self.request.referrer.then_some(subject);
+        let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
+        out.platform = descriptor.platform;
+        // Keeps the annotations from the source's index.
+        out.annotations.extend(descriptor.annotations);
+        Ok(Converted { descriptor: out, bytes })
+    }
+
+    /// Continues the image whose Nydus part is `layers`: takes its settings, and ensures that the target has its blobs.
+    async fn base(&mut self, layers: &[Descriptor]) -> anyhow::Result<(Option<Base>, Vec<CheckedBlob>)> {
+        let Some((bootstrap, blobs)) = layers.split_last() else { return Ok((None, Vec::new())) };
+        let Request { origin, work_dir, refer, dictionary, recipe, .. } = self.request;
+        if *refer || dictionary.is_some() {
+            bail!("--oci-ref and --chunk-dict need an image of plain layers only: remove the flag");
+        }
+        let base = Base::read(origin, bootstrap, *recipe).await?;
+        copy::layers(origin, self.destination, blobs, work_dir, self.progress).await?;
+        let (location, mut present) = (&self.destination.location, Vec::new());
+        for blob in base.dictionary.blobs() {
+            let digest = format!("sha256:{}", blob.info.id);
+            with_retry(&format!("looking for blob {digest} in {location}"), async || location.size(&digest).await)
+                .await?;
+            present.push(CheckedBlob::present(blob.info.clone(), Arc::new(ChunkTable::new(blob.chunks.clone()))));
+        }
+        (self.build.recipe, self.build.dictionary) = (base.recipe, Arc::clone(&base.dictionary));
+        Ok((Some(base), present))
+    }
+
+    /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and verification overlap
+    /// with the other conversions. Each converted layer is sent to `converted` at once.
+    async fn layers(
+        &self,
+        inputs: &[Input],
+        lowest: Rules,
+        converted: Vec<oneshot::Sender<ConvertedLayer>>,
+    ) -> anyhow::Result<Vec<CheckedBlob>> {
+        let per_layer = chunks_in_memory(self.build.pool.threads(), self.build.recipe.chunk_size);
+        let concurrency = (CHUNK_MEMORY / per_layer).clamp(1, MAX_LAYERS);
+        let permits = |count: u64| Semaphore::new(usize::try_from(count).expect("a small number"));
+        let (converting, pushing) = (permits(concurrency), permits(MAX_LAYERS));
+        let mut work: Vec<_> = inputs.iter().zip(converted).enumerate().collect();
+        work.sort_by_key(|(_, (input, _))| std::cmp::Reverse(input.size()));
+        let priorities = std::iter::once(CpuPriority::Normal).chain(std::iter::repeat(CpuPriority::Low));
+        let work = work.into_iter().zip(priorities).map(|((number, (input, sender)), slot)| {
+            let rules = if number == 0 { lowest } else { Rules::Upper };
+            let work = self.layer(input, (rules, slot), sender, (&converting, &pushing));
+            async { work.await.map_err(|error| input.blame(error)) }
+        });
+        let checked = futures::future::try_join_all(work).await?;
+        Ok(checked.into_iter().flatten().collect())
+    }
+
+    /// Converts one layer, sends it to `sender`, and uploads its blob during or after the conversion.
+    async fn layer(
+        &self,
+        input: &Input,
+        (rules, slot): (Rules, CpuPriority),
+        sender: oneshot::Sender<ConvertedLayer>,
+        (converting, pushing): (&Semaphore, &Semaphore),
+    ) -> anyhow::Result<Option<CheckedBlob>> {
+        let permit = converting.acquire().await.context("stopped")?;
+        let bar = self.progress.layer(&input.layer().digest, input.size());
+        let entry = self.cache.and_then(|cache| Some((cache, cache.key(&self.build, input, rules)?)));
+        if let Some((cache, key)) = &entry
+            && let Some(converted) = cache.take(key, input.layer(), &self.build, self.destination).await
+        {
+            let BuiltBlob { info, chunks, refers, .. } = BuiltBlob::of(&converted);
+            drop((permit, sender.send(converted)));
+            if refers {
+                self.destination.copy_blob(&self.request.origin, input.layer(), &self.build.work_dir).await?;
+            }
+            bar.end("cached");
+            return Ok(info.map(|info| CheckedBlob::present(info, chunks)));
+        }
+        bar.set_status("converting");
+        let out = self.build.spool()?;
+        let tail = self.upload_early.then(|| out.tail());
+        // Keeps the sender alive, so that this layer's error is reported before that of the closed channel.
+        let mut sender = Some(sender);
+        let converting = async {
+            let Request { origin, verify, .. } = self.request;
+            let converted =
+                layer::convert_layer(&self.build, origin, input, (*verify, rules), slot, out, bar.clone()).await?;
+            drop(permit);
+            let blob = BuiltBlob::of(&converted);
+            if let Some(sender) = sender.take() {
+                // If the receiver is gone, it reports its own error.
+                drop(sender.send(converted));
+            }
+            anyhow::Ok(blob)
+        };
+        let sending = async {
+            let tail = tail?;
+            let slot = pushing.acquire().await.ok()?;
+            Some((slot, self.destination.begin(tail).await))
+        };
+        let (blob, sending) = tokio::join!(converting, sending);
+        let blob = blob?;
+        let (_slot, begun) = match sending {
+            Some(begun) => begun,
+            None => (pushing.acquire().await.context("stopped")?, None),
+        };
+        if let Some((cache, key)) = entry.filter(|_| blob.is_cacheable) {
+            let data_size = blob.chunks.all().iter().map(|chunk| chunk.stored.end).max().filter(|_| !blob.refers);
+            cache.add(key, blob.descriptor.clone(), blob.file.clone(), data_size.unwrap_or(0)).await?;
+        }
+        self.push(input.layer(), blob, begun, &bar).await
+    }
+
+    /// Finishes the upload of a layer's blob, and verifies it.
+    async fn push(
+        &self,
+        layer: &Descriptor,
+        blob: BuiltBlob,
+        begun: Option<EarlyUpload>,
+        bar: &LayerBar,
+    ) -> anyhow::Result<Option<CheckedBlob>> {
+        bar.set_status("pushing");
+        let location = &self.destination.location;
+        let sent = self.destination.end(&blob.descriptor.digest, blob.file.size, &blob.file.file, begun).await?;
+        if blob.refers {
+            bar.set_status("copying the original layer");
+            self.destination.copy_blob(&self.request.origin, layer, &self.build.work_dir).await?;
+        }
+        let mut checked = None;
+        if let (Some(info), true) = (blob.info, self.request.verify) {
+            bar.set_status("reading back");
+            checked = Some(readback::blob(location, &info, blob.chunks).await.context(VERIFY_FAILED)?);
+        }
+        bar.end(if sent { "pushed" } else { "was there" });
+        Ok(checked)
+    }
+
+    /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration. `below` are the base's data layers.
+    async fn assemble(
+        &self,
+        (base, below): (Option<Base>, &[Descriptor]),
+        receivers: Vec<oneshot::Receiver<ConvertedLayer>>,
+        config: &mut serde_json::Value,
+        docker: bool,
+    ) -> anyhow::Result<Assembled> {
+        let mut converted = Vec::new();
+        for layer in receivers {
+            converted.push(layer.await.context("a layer was not converted")?);
+        }
+        let mut layers: Vec<Descriptor> = below.iter().cloned().chain(converted.iter().map(blob_descriptor)).collect();
+        // A registry deletes the blobs that no manifest lists. They come last, because the digest of an uncompressed layer is its diff ID:
+        // as the lowest layer it would have the chain ID of the original's snapshot.
+        for original in converted.iter().filter_map(|converted| converted.original.as_ref()) {
+            if layers.iter().all(|layer| layer.digest != original.digest) {
+                layers.push(Descriptor::blob(&original.digest, original.size));
+            }
+        }
+        let out = self.build.spool()?;
+        let tail = self.upload_early.then(|| out.tail());
+        let merge = tokio::task::spawn_blocking({
+            let recipe = self.build.recipe;
+            let mut prefetch = self.request.prefetch.clone();
+            if let Some(base) = base.as_ref().filter(|_| prefetch.is_empty()) {
+                prefetch.clone_from(&base.prefetch);
+            }
+            let command = predict::Command::of(config).filter(|_| prefetch.is_empty());
+            let dictionary = Arc::clone(&self.build.dictionary);
+            let work_dir = Arc::clone(&self.build.work_dir);
+            let verify = self.request.verify;
+            move || {
+                let prefetch = command.as_ref().map_or(Prefetch::Paths(&prefetch), Prefetch::Startup);
+                assembly::merge((base, converted), &dictionary, recipe, prefetch, &work_dir, out, verify)
+            }
+        });
+        let sending = async { self.destination.begin(tail?).await };
+        let (merge, begun) = tokio::join!(merge, sending);
+        let assembly::Merge { bundle, known, source } = merge.context("the task that merges the layers failed")??;
+        for info in &known {
+            let digest = format!("sha256:{}", info.id);
+            if let Some(known) = self.request.dictionary.as_ref()
+                && layers.iter().all(|layer| layer.digest != digest)
+            {
+                layers.push(known.copy_blob(info, self.destination, &self.request.work_dir).await?);
+            }
+        }
+        let version = self.build.recipe.version;
+        let draft = Draft::complete(self.destination, layers, (&bundle, begun), version, docker, config).await?;
+        Ok(Assembled { draft, source })
+    }
+}
+
+/// The blob of a converted layer.
+struct BuiltBlob {
+    descriptor: Descriptor,
+    file: BlobFile,
+    /// The blob table entry; `None` if the layer has no data.
+    info: Option<BlobInfo>,
+    chunks: Arc<ChunkTable>,
+    /// Whether the data is in the original layer.
+    refers: bool,
+    is_cacheable: bool,
+}
+
+impl BuiltBlob {
+    fn of(converted: &ConvertedLayer) -> Self {
+        Self {
+            descriptor: blob_descriptor(converted),
+            file: converted.file.clone(),
+            is_cacheable: converted.layer.fits_bootstrap(),
+            info: converted.info.clone().map(|info| assembly::with_final_digest(info, converted.digest)),
+            chunks: Arc::clone(&converted.chunks),
+            refers: converted.original.is_some(),
+        }
+    }
+}
+
+/// A pushed image that still lacks its manifest.
+struct Assembled {
+    draft: Draft,
+    /// The source's file list, if the image is to be verified.
+    source: Option<Inventory>,
+}
+
+fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {
+    let mut descriptor = Descriptor::blob(&format!("sha256:{}", converted.digest), converted.file.size);
+    if let Some(original) = &converted.original {
+        descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.digest.clone());
+    }
+    descriptor
+}
