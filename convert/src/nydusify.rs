@@ -1,5 +1,6 @@
 //! The commands of `nydusify`: images in registries and OCI layouts.
 
+pub mod build;
 pub mod check;
 pub mod chunkdict;
 pub mod commit;
@@ -13,6 +14,7 @@ pub mod mount;
 pub mod optimize;
 pub mod progress;
 pub mod reverse;
+pub mod store;
 
 mod artifact;
 mod assembly;

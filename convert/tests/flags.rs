@@ -54,6 +54,18 @@ fn nydusify_errors_name_flag_and_values() {
             ("convert --source a --target b --work-dir /dev/null/x", &["--work-dir", "/dev/null/x"]),
             ("convert --source a --target b --output-json /dev/null/x", &["--output-json", "/dev/null"]),
             ("--log-file /dev/null/x convert --source a --target b", &["log file", "/dev/null/x"]),
+            ("convert --source a --target b --backend-type s3", &["--backend-config"]),
+            ("convert --source a --target b --backend-type ftp", &["--backend-type", "s3, oss, localfs"]),
+            ("convert --source a --target b --backend-type s3 --backend-config {", &["--backend-config"]),
+            ("convert --source a --target b --reverse --oci-ref", &["--reverse", "--oci-ref"]),
+            ("check --target b --target-backend-type oss --target-backend-config-file /nonexistent", &["/nonexistent"]),
+            ("commit --container c --target b --with-path data", &["--with-path", "absolute"]),
+            (
+                "commit --container c --target b --containerd-address /nonexistent",
+                &["/nonexistent", "--containerd-address"],
+            ),
+            ("build --source-dir /nonexistent --name a", &["--source-dir", "/nonexistent"]),
+            ("build --source-dir /nonexistent --name ../a", &["--name"]),
             ("convrt", &["convrt", "convert"]),
         ],
     );

@@ -12,7 +12,7 @@ use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{Form, Options};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk};
-use nydus_registry::Config;
+use nydus_registry::{Backend, Config};
 
 use super::contents::Contents;
 use super::copy::Copy;
@@ -107,9 +107,9 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
 
 /// The arguments of [`compact`].
 #[derive(Debug)]
-pub struct Request<'r> {
+pub struct Request<'r, B = Config> {
     /// The backend that holds the blobs.
-    pub backend: &'r Config,
+    pub backend: &'r B,
     /// The directory for new blobs, which are named by digest.
     pub blob_dir: &'r Path,
     /// The file for the new bootstrap.
@@ -125,7 +125,10 @@ pub struct Request<'r> {
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
-pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Option<Report>> {
+pub fn compact(
+    image: Bootstrap<Vec<u8>>,
+    request: &Request<'_, impl Clone + Into<Backend>>,
+) -> anyhow::Result<Option<Report>> {
     let start = Instant::now();
     let mut trace = Trace::default();
     let mut rewriter = Rewriter::of(&image)?;

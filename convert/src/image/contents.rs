@@ -10,7 +10,7 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkTable, Extent, Ino};
-use nydus_registry::{Config, Route, RouteOptions, Urgency};
+use nydus_registry::{Backend, Route, RouteOptions, Urgency};
 
 /// The read size for raw tars, in bytes.
 const READ_SIZE: usize = 1 << 20;
@@ -35,11 +35,11 @@ struct Fetched {
 
 impl Contents {
     /// Opens the backend and reads the chunk tables that the bootstrap lacks.
-    pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>)) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let route = {
             let _inside = runtime.enter();
-            Route::open(backend, RouteOptions::default())?
+            Route::to(&backend.clone().into(), RouteOptions::default())?
         };
         let mut contents = Self { image, route, runtime, tables: Vec::new(), last: None };
         for index in 0..contents.image.blobs().len() {

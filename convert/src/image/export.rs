@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::{Bootstrap, Device};
-use nydus_registry::Config;
+use nydus_registry::Backend;
 
 use super::contents::Contents;
 use super::output::write_atomic_with;
@@ -19,7 +19,7 @@ use super::verity::Verity;
 /// If the image is not RAFS v6, the image or a blob is damaged or missing, or the device cannot be written.
 pub fn export(
     image: Bootstrap<Vec<u8>>,
-    backend: &Config,
+    backend: &(impl Clone + Into<Backend>),
     output: &Path,
     verity: bool,
 ) -> anyhow::Result<Option<Verity>> {

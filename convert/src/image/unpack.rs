@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nydus_rafs::{Attr, Bootstrap, Ino, Kind};
-use nydus_registry::Config;
+use nydus_registry::Backend;
 
 use super::contents::Contents;
 use crate::layer::{IMPLIED_XATTR, acl};
@@ -21,7 +21,7 @@ use crate::tar::write::{self, Header};
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the tar cannot be written.
-pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &Config, output: &Path) -> anyhow::Result<()> {
+pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>), output: &Path) -> anyhow::Result<()> {
     let mut contents = Contents::open(image, backend)?;
     let out = BufWriter::with_capacity(256 << 10, super::output::open_stream(output)?);
     let mut unpacker = Unpacker { contents: &mut contents, out, names: HashMap::new(), is_layer: false };

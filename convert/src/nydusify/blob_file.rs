@@ -11,8 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context as _, ensure};
 use tokio::runtime::Handle;
 
-use super::location::Location;
-use super::retry::with_retry;
+use super::store::Blobs;
 use crate::oci::Descriptor;
 
 /// The unit of downloads, in bytes. The files that a start reads are neighbours, so one request brings several.
@@ -30,7 +29,7 @@ pub(super) struct BlobFile {
 
 #[derive(Debug)]
 struct Remote {
-    location: Location,
+    location: Blobs,
     digest: String,
     runtime: Handle,
     /// The numbers of the windows that the file has.
@@ -43,7 +42,7 @@ impl BlobFile {
     }
 
     /// Returns an empty, sparse file for a blob of `location`.
-    pub(super) fn remote(location: &Location, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn remote(location: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Self> {
         let file = tempfile::tempfile_in(work_dir);
         let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
         let (location, digest) = (location.clone(), blob.digest.clone());
@@ -61,8 +60,7 @@ impl BlobFile {
         for windows in missing.chunk_by(|one, next| one + 1 == *next).flat_map(|run| run.chunks(MAX_WINDOWS)) {
             let start = windows[0] * WINDOW;
             let len = (windows.len() as u64 * WINDOW).min(self.size - start);
-            let read = async || location.blob(digest, Some(start..start + len)).await?.read(len).await;
-            let bytes = runtime.block_on(with_retry(&format!("reading blob {digest}"), read))?;
+            let bytes = runtime.block_on(location.read(digest, start..start + len))?;
             ensure!(bytes.len() as u64 == len, "size mismatch: blob {digest} of {location} ends early");
             self.file.write_all_at(&bytes, start).context("writing to the work directory")?;
             present.extend(windows);

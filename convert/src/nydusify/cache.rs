@@ -22,6 +22,7 @@ use super::layer::{BuildContext, ConvertedLayer, Input};
 use super::location::Location;
 use super::push::Destination;
 use super::retry::with_retry;
+use super::store::Blobs;
 use crate::layer::{Layer, Rules};
 use crate::oci::{Annotations, Descriptor, Manifest, Platform, names};
 use crate::recipe::Recipe;
@@ -58,12 +59,16 @@ struct Record {
     data_size: u64,
     /// The digest of the layer's own bootstrap.
     bootstrap: String,
+    /// Whether the blob is in an object store, and not in the cache's repository.
+    is_in_store: bool,
 }
 
 /// An open build cache.
 #[derive(Debug)]
 pub(super) struct Cache<'c> {
     settings: &'c BuildCache,
+    /// The target's object store.
+    store: Option<String>,
     /// The most recently used first.
     records: Vec<Record>,
     /// The records of this run.
@@ -76,7 +81,7 @@ impl<'c> Cache<'c> {
     /// # Errors
     ///
     /// If the name is that of another kind of image, which saving would replace.
-    pub(super) async fn open(settings: &'c BuildCache) -> anyhow::Result<Option<Self>> {
+    pub(super) async fn open(settings: &'c BuildCache, store: Option<String>) -> anyhow::Result<Option<Self>> {
         let BuildCache { name, location, .. } = settings;
         let Location::Repository { client, name: repository } = location else {
             bail!("a build cache needs a registry")
@@ -101,7 +106,7 @@ impl<'c> Cache<'c> {
             }
         };
         match read.await {
-            Ok(Some(records)) => Ok(Some(Self { settings, records, used: Mutex::default() })),
+            Ok(Some(records)) => Ok(Some(Self { settings, store, records, used: Mutex::default() })),
             Ok(None) => bail!("{name} is an image, not a build cache: name another tag for the cache"),
             Err(error) => {
                 let error = text::report(&*error);
@@ -123,7 +128,7 @@ impl<'c> Cache<'c> {
         let parts = json!([
             [env!("CARGO_PKG_VERSION"), &self.settings.version, &layer.digest, &layer.media_type, diff_id],
             format!("{rules:?} {version:?} {compressor:?} {algorithm:?} {search:?}"),
-            (chunk_size, aligned, batch_size, encrypt, build.refer),
+            (chunk_size, aligned, batch_size, encrypt, build.refer, &self.store),
             dictionary.collect::<Vec<_>>(),
         ]);
         Some(Algorithm::Sha256.digest(parts.to_string().as_bytes()).to_string())
@@ -139,11 +144,13 @@ impl<'c> Cache<'c> {
     ) -> Option<ConvertedLayer> {
         let record = self.records.iter().find(|record| record.key == key)?;
         let loading = async {
-            let (cache, blob) = (&self.settings.location, Descriptor::blob(&record.digest, record.size));
-            target.with_origin(cache).copy_blob(cache, &blob, &build.work_dir).await?;
-            let size = with_retry("checking for a blob", async || target.location.size(&blob.digest).await).await?;
+            let blob = Descriptor::blob(&record.digest, record.size);
+            if !record.is_in_store {
+                target.copy_data(&Blobs::Beside(self.settings.location.clone()), &blob, &build.work_dir).await?;
+            }
+            let size = target.blobs().size(&blob.digest).await?;
             ensure!(size == blob.size, "size mismatch: blob {} has {size} bytes, not {}", blob.digest, blob.size);
-            let file = BlobFile::remote(&target.location, &blob, &build.work_dir)?;
+            let file = BlobFile::remote(&target.blobs(), &blob, &build.work_dir)?;
             let (record, original, build) = (record.clone(), build.refer.then(|| layer.clone()), build.clone());
             tokio::task::spawn_blocking(move || load(&record, file, original, &build)).await?
         };
@@ -170,7 +177,14 @@ impl<'c> Cache<'c> {
     ) -> anyhow::Result<()> {
         let hashing = move || file.bootstrap().map(|bytes| Algorithm::Sha256.digest(&bytes).to_string());
         let bootstrap = tokio::task::spawn_blocking(hashing).await?.context("reading the layer's bootstrap back")?;
-        let record = Record { key, digest: blob.digest, size: blob.size, data_size, bootstrap };
+        let record = Record {
+            key,
+            digest: blob.digest,
+            size: blob.size,
+            data_size,
+            bootstrap,
+            is_in_store: self.store.is_some(),
+        };
         self.used.lock().unwrap_or_else(PoisonError::into_inner).push(record);
         Ok(())
     }
@@ -188,7 +202,7 @@ impl<'c> Cache<'c> {
         records.extend(older);
         let cache = Destination::new(location.clone(), name.clone(), &target.location);
         let saving = async {
-            for record in &records[..own] {
+            for record in records[..own].iter().filter(|record| !record.is_in_store) {
                 cache.copy_blob(&target.location, &Descriptor::blob(&record.digest, record.size), work_dir).await?;
             }
             match push(&cache, &records, &self.settings.version).await {
@@ -233,7 +247,8 @@ fn load(
 }
 
 async fn push(cache: &Destination, records: &[Record], version: &str) -> anyhow::Result<()> {
-    let layers: Vec<_> = records.iter().map(|record| Descriptor::blob(&record.digest, record.size)).collect();
+    let listed = records.iter().filter(|record| !record.is_in_store);
+    let layers: Vec<_> = listed.map(|record| Descriptor::blob(&record.digest, record.size)).collect();
     let (Platform { architecture, os, .. }, diff_ids) = (Platform::host(), layers.iter().map(|layer| &layer.digest));
     let rootfs = json!({"type": "layers", "diff_ids": diff_ids.collect::<Vec<_>>()});
     let bytes =

@@ -10,11 +10,13 @@ use anyhow::{Context as _, bail};
 use nydus_rafs::Bootstrap;
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
+use nydus_registry::store::Bucket;
 
 use super::fetch::{self, FetchedManifest, PlatformFilter, diff_ids};
 use super::layer::{BuildContext, Input};
 use super::location::Location;
 use super::progress::Progress;
+use super::store::Blobs;
 use super::{artifact, copy, files, readback};
 use crate::oci::{Descriptor, Index, names};
 use crate::recipe::Recipe;
@@ -35,6 +37,15 @@ pub struct Request {
     pub work_dir: PathBuf,
 }
 
+/// The object stores with the blobs of the two images, where their registries do not have them.
+#[derive(Debug, Default)]
+pub struct Stores {
+    /// That of the source.
+    pub source: Option<Bucket>,
+    /// That of the image.
+    pub target: Option<Bucket>,
+}
+
 /// The result of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -48,6 +59,11 @@ pub enum Verdict {
 
 /// Checks an image, and fails at the first violation.
 pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Verdict> {
+    check_with(request, &Stores::default(), progress).await
+}
+
+/// Like [`check`], with object stores.
+pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
     let (found, index) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
@@ -75,7 +91,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
                 Some((origin, source))
             }
         };
-        verdict = match (verdict, check_image(request, image, source, progress).await?) {
+        verdict = match (verdict, check_image(request, stores, image, source, progress).await?) {
             (Verdict::Same(before), Verdict::Same(entries)) => Verdict::Same(before + entries),
             (before, Verdict::Plain) => before,
             (_, verdict) => verdict,
@@ -86,11 +102,13 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
 
 async fn check_image(
     request: &Request,
+    stores: &Stores,
     image: &FetchedManifest,
     source: Option<(&Location, FetchedManifest)>,
     progress: &Progress,
 ) -> anyhow::Result<Verdict> {
     let location = &request.place;
+    let blobs = Blobs::of(location, stores.target.as_ref());
     let (nydus, plain) = fetch::split(image)?;
     let config = image_config(location, image).await?;
     if !nydus.is_empty() {
@@ -101,7 +119,7 @@ async fn check_image(
         compare_runtime_config(&config, &wanted).context("the image's configuration differs from the source's")?;
     }
     let boot = match nydus.last() {
-        Some(layer) => Some(bootstrap(location, layer, nydus).await?),
+        Some(layer) => Some(bootstrap((location, &blobs), layer, nydus).await?),
         None => None,
     };
     let build = BuildContext::for_digests(boot.as_ref().map(Recipe::of).unwrap_or_default(), &request.work_dir)?;
@@ -111,27 +129,29 @@ async fn check_image(
         return Ok(if boot.is_some() { Verdict::Sound } else { Verdict::Plain });
     };
 
-    let mut expected = files::of_image(&build, origin, &source, progress).await.context("reading the source")?;
+    let source_blobs = Blobs::of(origin, stores.source.as_ref());
+    let mut expected =
+        files::of_image(&build, (origin, &source_blobs), &source, progress).await.context("reading the source")?;
     let (algorithm, mode) = (build.recipe.algorithm, CompareMode::Established);
     let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
     let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
         // The usual case needs no room for the blobs: they are verified as they arrive.
         Some(boot) => {
             let concurrency = build.pool.threads();
-            let compared = readback::compare(location, boot, expected, (algorithm, mode), concurrency, HashMap::new());
+            let compared = readback::compare(&blobs, boot, expected, (algorithm, mode), concurrency, HashMap::new());
             compared.await.map(|(entries, _)| entries)
         }
         None => {
-            let mut found = files::of_image(&build, location, image, progress).await?;
+            let mut found = files::of_image(&build, (location, &blobs), image, progress).await?;
             compare_lists(&mut found, &mut expected, mode).map_err(Into::into)
         }
     };
     Ok(Verdict::Same(compared.context("the image differs from the source")?))
 }
 
-/// Reads a bootstrap, and checks that its blobs exist and are among `layers`.
+/// Reads a bootstrap, and checks that its blobs exist, and are among `layers` unless they are in a store.
 async fn bootstrap(
-    location: &Location,
+    (location, blobs): (&Location, &Blobs),
     layer: &Descriptor,
     layers: &[Descriptor],
 ) -> anyhow::Result<Bootstrap<Vec<u8>>> {
@@ -140,10 +160,12 @@ async fn bootstrap(
     listed.extend(layers.iter().filter_map(|layer| copy::unlisted_original(layer, layers)));
     for blob in boot.blobs() {
         let digest = format!("sha256:{}", blob.id);
-        if !listed.contains(&digest.as_str()) {
-            bail!("the bootstrap refers to blob {digest}, and the manifest does not name it");
+        if matches!(blobs, Blobs::Beside(_)) && !listed.contains(&digest.as_str()) {
+            bail!(
+                "the bootstrap refers to blob {digest}, and the manifest does not name it; if it is in an object store, add --target-backend-type"
+            );
         }
-        location.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {location}"))?;
+        blobs.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {blobs}"))?;
     }
     Ok(boot)
 }

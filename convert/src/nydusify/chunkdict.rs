@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Reference;
+use nydus_registry::store::Bucket;
 use serde_json::json;
 
 use super::bundle::{self, Member};
@@ -15,6 +16,7 @@ use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
+use super::store::Blobs;
 use crate::dictionary::DictionaryBuilder;
 use crate::image::report;
 use crate::oci::{Annotations, Descriptor, names};
@@ -40,6 +42,11 @@ pub struct Request {
 ///
 /// If a source is not a Nydus image, the sources have different chunk settings, or a push fails.
 pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<String> {
+    generate_in(request, None, progress).await
+}
+
+/// Like [`generate`], with the sources' blobs in `store`, where they stay.
+pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }
@@ -81,6 +88,10 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
     for blob in &shared.blobs {
         let digest = format!("sha256:{}", blob.info.id);
         let location = *locations.get(&blob.info.id).context("blob not found in any source image")?;
+        if store.is_some() {
+            Blobs::of(location, store).size(&digest).await?;
+            continue;
+        }
         let size = location.size(&digest).await.with_context(|| format!("blob {digest} is not in {location}"))?;
         let layer = Descriptor::blob(&digest, size);
         let bar = progress.layer(&digest, size);

@@ -25,6 +25,7 @@ use super::layer::BuildContext;
 use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
+use super::store::{Blobs, Store};
 use crate::oci::names;
 use crate::recipe::Recipe;
 pub use changes::PathRule;
@@ -42,6 +43,8 @@ pub struct Request {
     pub target: Reference,
     /// The location of the target.
     pub destination: Location,
+    /// The object store with the blobs of its image, which receives the new one.
+    pub store: Option<Store>,
     /// The paths to add whole, or to leave out.
     pub paths: Vec<PathRule>,
     /// The limit of commits in an image.
@@ -144,6 +147,8 @@ async fn push(
     changes: Arc<File>,
     progress: &Progress,
 ) -> anyhow::Result<String> {
+    let store = request.store.clone();
+    let source_blobs = Blobs::of(&request.origin, store.as_ref().map(|store| &store.bucket));
     let request = convert::Request {
         source: request.container.image().clone(),
         origin: request.origin.clone(),
@@ -161,9 +166,17 @@ async fn push(
         verify: true,
     };
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    let destination = Destination { store, ..destination };
     let build = BuildContext::of(&request).await?;
-    let conversion =
-        Conversion { request: &request, build, destination: &destination, cache: None, upload_early: false, progress };
+    let conversion = Conversion {
+        request: &request,
+        build,
+        source_blobs: &source_blobs,
+        destination: &destination,
+        cache: None,
+        upload_early: false,
+        progress,
+    };
     let converted = conversion.run(image, Some(changes), &mut Metrics::default()).await?;
     destination.tag(&converted.descriptor.media_type, &converted.bytes).await?;
     Ok(converted.descriptor.digest)

@@ -28,7 +28,7 @@ use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
 use super::progress::{LayerBar, Progress};
 use super::push::{Destination, EarlyUpload};
 use super::readback::{self, CheckedBlob};
-use super::retry::with_retry;
+use super::store::Blobs;
 use crate::layer::Rules;
 use crate::oci::{Descriptor, names};
 use crate::pack::chunks_in_memory;
@@ -51,6 +51,8 @@ pub(super) struct Converted {
 pub(super) struct Conversion<'r> {
     pub(super) request: &'r Request,
     pub(super) build: BuildContext,
+    /// The place of the blobs of a Nydus source.
+    pub(super) source_blobs: &'r Blobs,
     pub(super) destination: &'r Destination,
     pub(super) cache: Option<&'r Cache<'r>>,
     /// Whether blobs are uploaded while they are built.
@@ -62,12 +64,14 @@ impl Conversion<'_> {
     /// Converts the plain layers of `source`, and above them the tar of a container's `changes`.
     pub(super) async fn run(
         mut self,
-        source: FetchedManifest,
+        mut source: FetchedManifest,
         changes: Option<Arc<File>>,
         metrics: &mut Metrics,
     ) -> anyhow::Result<Converted> {
+        let is_repaired = fetch::restore_annotations(&mut source);
         let (nydus, plain) = fetch::split(&source)?;
-        if !nydus.is_empty() && plain.is_empty() && changes.is_none() {
+        let moves_blobs = self.destination.store.is_some() || matches!(self.source_blobs, Blobs::Store(_));
+        if !nydus.is_empty() && plain.is_empty() && changes.is_none() && !is_repaired && !moves_blobs {
             tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
             let Request { origin, work_dir, .. } = self.request;
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
@@ -84,7 +88,7 @@ impl Conversion<'_> {
             }
         }
         let nydus = nydus.to_vec();
-        let (base, mut checked) = self.base(&nydus).await.context("reading the Nydus layers of the source")?;
+        let (base, below, mut checked) = self.base(&nydus).await.context("reading the Nydus layers of the source")?;
         let FetchedManifest { descriptor, manifest, .. } = source;
         metrics.source_pull_elapsed += nanos(start.elapsed());
         let start = Instant::now();
@@ -92,22 +96,21 @@ impl Conversion<'_> {
         let docker = !self.request.oci && manifest.media_type == names::DOCKER_MANIFEST;
         let (converted, receivers) = inputs.iter().map(|_| oneshot::channel()).unzip();
         let lowest = if base.is_some() { Rules::Upper } else { Rules::Lowest };
-        let below = nydus.split_last().map_or(&[][..], |(_, blobs)| blobs);
         let ((built, pushed), assembled) = tokio::try_join!(
             async { Ok((self.layers(&inputs, lowest, converted).await?, start.elapsed())) },
             self.assemble((base, below), receivers, &mut config, docker)
         )?;
         checked.extend(built);
-        let Assembled { mut draft, source } = assembled;
+        let Assembled { mut draft, source, top, stored } = assembled;
         let earlier = nydus.last().and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS)).cloned();
-        let own = is_commit.then(|| draft.layers[below.len() + inputs.len() - 1].digest.clone());
+        let own = top.filter(|_| is_commit);
         let commits: Vec<_> = earlier.into_iter().chain(own).collect();
         if let Some(bootstrap) = draft.layers.last_mut().filter(|_| !commits.is_empty()) {
             bootstrap.annotations.insert(names::ANNOTATION_COMMIT_BLOBS.into(), commits.join(","));
         }
         metrics.conversion_elapsed += nanos(pushed);
         metrics.target_push_elapsed += nanos(start.elapsed().saturating_sub(pushed));
-        metrics.target_image_size += draft.layers.iter().map(|layer| layer.size).sum::<u64>();
+        metrics.target_image_size += stored + draft.layers.iter().map(|layer| layer.size).sum::<u64>();
 
         if let Some(source) = source {
             let start = Instant::now();
@@ -118,7 +121,7 @@ impl Conversion<'_> {
                 let concurrency = self.build.pool.threads();
                 let options = (self.build.recipe.algorithm, CompareMode::Everything);
                 let checked = checked.into_iter().map(|checked| (checked.id().clone(), checked)).collect();
-                readback::compare(location, image, source, options, concurrency, checked).await
+                readback::compare(&self.destination.blobs(), image, source, options, concurrency, checked).await
             };
             let (entries, cpu) = verify.await.context(VERIFY_FAILED)?;
             metrics.verify_elapsed += nanos(start.elapsed());
@@ -154,23 +157,26 @@ impl Conversion<'_> {
     }
 
     /// Continues the image whose Nydus part is `layers`: takes its settings, and ensures that the target has its blobs.
-    async fn base(&mut self, layers: &[Descriptor]) -> anyhow::Result<(Option<Base>, Vec<CheckedBlob>)> {
-        let Some((bootstrap, blobs)) = layers.split_last() else { return Ok((None, Vec::new())) };
+    /// Returns it, its data layers and its blobs.
+    async fn base(
+        &mut self,
+        layers: &[Descriptor],
+    ) -> anyhow::Result<(Option<Base>, Vec<Descriptor>, Vec<CheckedBlob>)> {
+        let Some((bootstrap, blobs)) = layers.split_last() else { return Ok((None, Vec::new(), Vec::new())) };
         let Request { origin, work_dir, refer, dictionary, recipe, .. } = self.request;
         if *refer || dictionary.is_some() {
             bail!("--oci-ref and --chunk-dict need an image of plain layers only: remove the flag");
         }
         let base = Base::read(origin, bootstrap, *recipe).await?;
-        copy::layers(origin, self.destination, blobs, work_dir, self.progress).await?;
-        let (location, mut present) = (&self.destination.location, Vec::new());
-        for blob in base.dictionary.blobs() {
-            let digest = format!("sha256:{}", blob.info.id);
-            with_retry(&format!("looking for blob {digest} in {location}"), async || location.size(&digest).await)
-                .await?;
-            present.push(CheckedBlob::present(blob.info.clone(), Arc::new(ChunkTable::new(blob.chunks.clone()))));
-        }
+        let known = base.dictionary.blobs();
+        let layers = copy::data_layers(self.source_blobs, blobs, known.iter().map(|blob| &blob.info)).await?;
+        copy::data(self.source_blobs, self.destination, &layers, work_dir, self.progress).await?;
+        let present = known
+            .iter()
+            .map(|blob| CheckedBlob::present(blob.info.clone(), Arc::new(ChunkTable::new(blob.chunks.clone()))));
+        let present = present.collect();
         (self.build.recipe, self.build.dictionary) = (base.recipe, Arc::clone(&base.dictionary));
-        Ok((Some(base), present))
+        Ok((Some(base), layers, present))
     }
 
     /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and verification overlap
@@ -214,7 +220,7 @@ impl Conversion<'_> {
             let BuiltBlob { info, chunks, refers, .. } = BuiltBlob::of(&converted);
             drop((permit, sender.send(converted)));
             if refers {
-                self.destination.copy_blob(&self.request.origin, input.layer(), &self.build.work_dir).await?;
+                self.copy_original(input.layer()).await?;
             }
             bar.end("cached");
             return Ok(info.map(|info| CheckedBlob::present(info, chunks)));
@@ -263,25 +269,28 @@ impl Conversion<'_> {
         bar: &LayerBar,
     ) -> anyhow::Result<Option<CheckedBlob>> {
         bar.set_status("pushing");
-        let location = &self.destination.location;
-        let sent = self.destination.end(&blob.descriptor.digest, blob.file.size, &blob.file.file, begun).await?;
+        let sent = self.destination.end_data(&blob.descriptor, &blob.file.file, begun).await?;
         if blob.refers {
             bar.set_status("copying the original layer");
-            self.destination.copy_blob(&self.request.origin, layer, &self.build.work_dir).await?;
+            self.copy_original(layer).await?;
         }
         let mut checked = None;
         if let (Some(info), true) = (blob.info, self.request.verify) {
             bar.set_status("reading back");
-            checked = Some(readback::blob(location, &info, blob.chunks).await.context(VERIFY_FAILED)?);
+            checked = Some(readback::blob(&self.destination.blobs(), &info, blob.chunks).await.context(VERIFY_FAILED)?);
         }
         bar.end(if sent { "pushed" } else { "was there" });
         Ok(checked)
     }
 
+    async fn copy_original(&self, layer: &Descriptor) -> anyhow::Result<bool> {
+        self.destination.copy_data(&Blobs::Beside(self.request.origin.clone()), layer, &self.build.work_dir).await
+    }
+
     /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration. `below` are the base's data layers.
     async fn assemble(
         &self,
-        (base, below): (Option<Base>, &[Descriptor]),
+        (base, below): (Option<Base>, Vec<Descriptor>),
         receivers: Vec<oneshot::Receiver<ConvertedLayer>>,
         config: &mut serde_json::Value,
         docker: bool,
@@ -290,7 +299,8 @@ impl Conversion<'_> {
         for layer in receivers {
             converted.push(layer.await.context("a layer was not converted")?);
         }
-        let mut layers: Vec<Descriptor> = below.iter().cloned().chain(converted.iter().map(blob_descriptor)).collect();
+        let mut layers: Vec<Descriptor> = below.into_iter().chain(converted.iter().map(blob_descriptor)).collect();
+        let top = layers.last().map(|layer| layer.digest.clone());
         // A registry deletes the blobs that no manifest lists. They come last, because the digest of an uncompressed layer is its diff ID:
         // as the lowest layer it would have the chain ID of the original's snapshot.
         for original in converted.iter().filter_map(|converted| converted.original.as_ref()) {
@@ -327,8 +337,9 @@ impl Conversion<'_> {
             }
         }
         let version = self.build.recipe.version;
+        let stored = self.destination.store.as_ref().map_or(0, |_| layers.iter().map(|layer| layer.size).sum());
         let draft = Draft::complete(self.destination, layers, (&bundle, begun), version, docker, config).await?;
-        Ok(Assembled { draft, source })
+        Ok(Assembled { draft, source, top, stored })
     }
 }
 
@@ -362,6 +373,10 @@ struct Assembled {
     draft: Draft,
     /// The source's file list, if the image is to be verified.
     source: Option<Inventory>,
+    /// The digest of the top layer's blob.
+    top: Option<String>,
+    /// The bytes in an object store, which the draft does not list.
+    stored: u64,
 }
 
 fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {

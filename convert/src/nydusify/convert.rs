@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
+use nydus_registry::store::Bucket;
 use serde::Serialize;
 
 pub use super::cache::BuildCache;
@@ -21,6 +22,7 @@ use super::location::Location;
 use super::marker::UploadMarker;
 use super::progress::Progress;
 use super::push::Destination;
+use super::store::{Blobs, Store};
 use super::{artifact, copy, fetch};
 pub use crate::compat::fetch::*;
 use crate::oci::{Descriptor, Platform, names};
@@ -67,6 +69,10 @@ pub struct Request {
 pub struct Options {
     /// The build cache.
     pub cache: Option<BuildCache>,
+    /// The object store with the blobs of a Nydus source.
+    pub source_store: Option<Bucket>,
+    /// The object store that receives the blobs.
+    pub store: Option<Store>,
 }
 
 /// Sizes and timings of a conversion.
@@ -130,13 +136,16 @@ pub async fn convert_with(
     let mut kept: Vec<_> = found.iter().flatten().map(|found| found.descriptor.clone()).collect();
     let build = BuildContext::of(request).await?;
     let cache = match &options.cache {
-        Some(settings) => Cache::open(settings).await?,
+        Some(settings) => Cache::open(settings, options.store.as_ref().map(|store| store.bucket.place())).await?,
         None => None,
     };
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    let destination = Destination { store: options.store.clone(), ..destination };
+    let source_blobs = Blobs::of(&request.origin, options.source_store.as_ref());
     // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next run was written.
     let marker = UploadMarker::new(&request.work_dir, &request.destination);
-    let upload_early = !request.refer && !marker.exists() && destination.is_new().await && marker.create().is_ok();
+    let may_stream = !request.refer && options.store.is_none();
+    let upload_early = may_stream && !marker.exists() && destination.is_new().await && marker.create().is_ok();
     let mut manifests = Vec::new();
     let mut originals = Vec::new();
     for mut found in found.into_iter().flatten() {
@@ -151,7 +160,15 @@ pub async fn convert_with(
         }
         let platform = found.descriptor.platform.as_ref().map_or_else(String::new, Platform::to_string);
         let (build, cache) = (build.clone(), cache.as_ref());
-        let conversion = Conversion { request, build, destination: &destination, cache, upload_early, progress };
+        let conversion = Conversion {
+            request,
+            build,
+            source_blobs: &source_blobs,
+            destination: &destination,
+            cache,
+            upload_early,
+            progress,
+        };
         let converted = conversion.run(found, None, metrics).await;
         manifests.push(converted.with_context(|| {
             if platform.is_empty() { "converting".to_owned() } else { format!("converting {platform}") }

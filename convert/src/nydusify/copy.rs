@@ -7,13 +7,19 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use nydus_rafs::BlobInfo;
 use nydus_registry::registry::{Manifest as Document, Reference};
+use nydus_registry::store::Bucket;
 
 use super::draft::join;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
-use super::location::Location;
+use super::layout::LayoutError;
+use super::location::{Location, LocationError};
 use super::progress::Progress;
 use super::push::Destination;
+use super::readback;
+use super::store::Blobs;
 use crate::oci::{Descriptor, Index, names};
 
 /// On an attestation in an index, as BuildKit writes it: the digest of the image that it describes.
@@ -42,19 +48,27 @@ pub struct Request {
 ///
 /// If something of the image is missing or damaged, or cannot be pushed.
 pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<String> {
+    copy_from(request, None, progress).await
+}
+
+/// Like [`copy`]. The blobs of Nydus images are read from `store`, and become layers.
+pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let Request { origin, source, work_dir, .. } = request;
     let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
-    let (media_type, bytes) = if request.wanted == PlatformFilter::All || !root.is_index() {
+    let (media_type, bytes) = if store.is_none() && (request.wanted == PlatformFilter::All || !root.is_index()) {
         contents(origin, &destination, &root, work_dir, progress).await?;
         (root.media_type.clone(), root.bytes.clone())
     } else {
         let found = fetch::select(origin, root.clone(), &request.wanted, true).await;
-        let (found, index) = found.with_context(|| format!("reading {source}"))?;
-        for found in &found {
-            image(origin, &destination, found, work_dir, progress).await?;
-        }
+        let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
         let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
+        for found in &mut found {
+            match store.filter(|_| fetch::is_nydus(found)) {
+                Some(store) => *found = with_blobs(origin, store, &destination, found, work_dir, progress).await?,
+                None => image(origin, &destination, found, work_dir, progress).await?,
+            }
+        }
         match <[_; 1]>::try_from(found) {
             Ok([FetchedManifest { descriptor, bytes, .. }]) => {
                 name_omissions(index.as_ref(), &kept);
@@ -64,9 +78,11 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
                 for FetchedManifest { descriptor, bytes, .. } in &several {
                     destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
                 }
-                kept.extend(attestations(origin, &destination, index.as_ref(), &kept, work_dir, progress).await?);
+                let mut entries: Vec<_> = several.into_iter().map(|found| found.descriptor).collect();
+                entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
+                kept.extend_from_slice(&entries);
                 name_omissions(index.as_ref(), &kept);
-                join(kept, index, false)?
+                join(entries, index, false)?
             }
         }
     };
@@ -190,9 +206,80 @@ pub(super) async fn image(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     let FetchedManifest { manifest, .. } = found;
+    if manifest.layers.first().is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP)) {
+        tracing::warn!("blobs in an object store are left out; --source-backend-type makes them layers");
+    }
     layers(origin, destination, &manifest.layers, work_dir, progress).await?;
     let config = fetch::blob(origin, &manifest.config, fetch::MAX_CONFIG).await?;
     destination.push_bytes(&manifest.config.digest, config).await
+}
+
+/// Copies a Nydus image whose blobs are in `store`, and returns its manifest with a layer for each.
+async fn with_blobs(
+    origin: &Location,
+    store: &Bucket,
+    destination: &Destination,
+    found: &FetchedManifest,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<FetchedManifest> {
+    let (bootstrap, listed) = fetch::split(found)?.0.split_last().context("the source has no bootstrap")?;
+    let boot = readback::bootstrap(origin, bootstrap).await.context("the bootstrap cannot be read")?;
+    let (blobs, mut manifest) = (Blobs::Store(store.clone()), found.manifest.clone());
+    let below = data_layers(&blobs, listed, boot.blobs()).await?;
+    data(&blobs, destination, &below, work_dir, progress).await?;
+    layers(origin, destination, &manifest.layers[listed.len()..], work_dir, progress).await?;
+
+    let mut config = fetch::config(origin, &manifest.config).await?;
+    let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
+    diff_ids.splice(..listed.len(), below.iter().map(|layer| layer.digest.clone()));
+    config["rootfs"]["diff_ids"] = diff_ids.into();
+    let config = Bytes::from(config.to_string());
+    manifest.config = Descriptor::of(&manifest.config.media_type, &config);
+    destination.push_bytes(&manifest.config.digest, config).await?;
+    manifest.layers.splice(..listed.len(), below);
+    let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
+    let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);
+    Ok(FetchedManifest { descriptor: Descriptor { digest, size, ..found.descriptor.clone() }, manifest, bytes })
+}
+
+/// Returns the `listed` data layers of an image, and one for each of its `blobs` that they lack.
+pub(super) async fn data_layers(
+    origin: &Blobs,
+    listed: &[Descriptor],
+    blobs: impl IntoIterator<Item = &BlobInfo>,
+) -> anyhow::Result<Vec<Descriptor>> {
+    let mut layers = listed.to_vec();
+    for info in blobs {
+        let [table, data] = [&info.table_object(), &info.id].map(|id| format!("sha256:{id}"));
+        for digest in [&table, &data] {
+            if layers.iter().all(|layer| layer.digest != *digest) {
+                let size =
+                    origin.size(digest).await.context("a blob is missing; if it is in an object store, name that")?;
+                let mut layer = Descriptor::blob(digest, size);
+                layer.annotations.extend((*digest != data).then(|| (names::ANNOTATION_REF.to_owned(), data.clone())));
+                layers.push(layer);
+            }
+        }
+    }
+    Ok(layers)
+}
+
+/// Copies data layers.
+pub(super) async fn data(
+    origin: &Blobs,
+    destination: &Destination,
+    layers: &[Descriptor],
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    for layer in layers {
+        let bar = progress.layer(&layer.digest, layer.size);
+        bar.set_status("copying");
+        let sent = destination.copy_data(origin, layer, work_dir).await.with_context(|| format!("copying {layer}"))?;
+        bar.end(if sent { "copied" } else { "was there" });
+    }
+    Ok(())
 }
 
 /// Copies layers, and the original layers that they reference.
@@ -206,6 +293,14 @@ pub(super) async fn layers(
     for layer in layers {
         let bar = progress.layer(&layer.digest, layer.size);
         bar.set_status("copying");
+        if let Location::Layout(layout) = origin
+            && layer.media_type == names::NYDUS_BLOB
+            && let Err(error @ LocationError::Layout(LayoutError::Missing { .. })) = origin.size(&layer.digest).await
+        {
+            let path = layout.path().display();
+            return Err(error)
+                .context(format!("{path} lacks data, which `docker save` omits; make it with `nydusify copy`"));
+        }
         let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
             destination.copy_blob(origin, blob, work_dir).await.with_context(named)

@@ -11,6 +11,7 @@ use super::fetch::{self, PlatformFilter};
 use super::location::Location;
 use super::push::Destination;
 use super::readback;
+use super::store::Blobs;
 use crate::dictionary::Dictionary;
 use crate::oci::Descriptor;
 use crate::recipe::Recipe;
@@ -79,14 +80,19 @@ impl ChunkDict {
         work_dir: &std::path::Path,
     ) -> anyhow::Result<Descriptor> {
         let digest = format!("sha256:{}", info.id);
-        let location = self.place.as_ref().unwrap_or(&destination.location);
+        let origin = self.place.clone().map(Blobs::Beside);
+        let place = match (&origin, &destination.store) {
+            // The dictionary's own blobs may be in the store.
+            (Some(_), Some(store)) if store.bucket.size(info.id.as_str()).await?.is_some() => None,
+            _ => origin.as_ref(),
+        };
+        let location = place.cloned().unwrap_or_else(|| destination.blobs());
         let size = location.size(&digest).await.with_context(|| {
             format!("blob {digest} of the chunk dictionary is not in {location}; name the dictionary as bootstrap:registry:IMAGE")
         })?;
         let blob = Descriptor::blob(&digest, size);
-        if self.place.is_some() {
-            let to = destination.with_origin(location);
-            to.copy_blob(location, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
+        if let Some(origin) = place {
+            destination.copy_data(origin, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
         }
         Ok(blob)
     }

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::location::Location;
 use super::progress::LayerBar;
 use super::retry::{MAX_ATTEMPTS, retry_delay};
+use super::store::Blobs;
 use crate::oci::Descriptor;
 
 /// The limit of downloaded bytes that wait for the consumer.
@@ -77,7 +78,7 @@ pub(super) async fn fetch(
 }
 
 /// Downloads a blob into an unnamed file.
-pub(super) async fn to_temp_file(location: &Location, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
+pub(super) async fn to_temp_file(location: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
     let file = tempfile::tempfile_in(work_dir);
     let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
     to_file(location, blob, (file, work_dir), LayerBar::hidden()).await
@@ -85,14 +86,14 @@ pub(super) async fn to_temp_file(location: &Location, blob: &Descriptor, work_di
 
 /// Downloads a blob into a file of the work directory.
 pub(super) async fn to_file(
-    location: &Location,
+    location: &Blobs,
     blob: &Descriptor,
     (mut file, work_dir): (File, &Path),
     bar: LayerBar,
 ) -> anyhow::Result<Arc<File>> {
     let error_context = || format!("writing to the work directory {}", work_dir.display());
     let (download, mut input) = channel();
-    let fetching = tokio::spawn(fetch(location.clone(), blob.clone(), download, bar));
+    let fetching = tokio::spawn(location.clone().fetch(blob.clone(), download, bar));
     let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
     let (fetched, written) = tokio::join!(fetching, writing);
     fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;

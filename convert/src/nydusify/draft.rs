@@ -23,7 +23,8 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs.
+    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs. Data `layers` that are in
+    /// an object store are not listed.
     pub(super) async fn complete(
         destination: &Destination,
         mut layers: Vec<Descriptor>,
@@ -32,6 +33,9 @@ impl Draft {
         docker: bool,
         config: &mut Value,
     ) -> anyhow::Result<Self> {
+        if destination.store.is_some() {
+            layers.clear();
+        }
         let diff_ids: Vec<String> = layers.iter().map(|layer| layer.digest.clone()).collect();
         let media_type = if docker { names::DOCKER_LAYER_GZIP } else { names::OCI_LAYER_GZIP };
         let size = bundle.out.metadata().context("measuring the bootstrap layer")?.len();

@@ -309,13 +309,36 @@ pub(super) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &
     let (nydus, plain) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
     if let Some(layer) = plain.iter().find(|layer| layer.is_nydus()) {
         bail!(
-            "layer {} is a Nydus data layer, and no layer above it has the annotation {}: a tool has damaged the \
-             image; build on the original image and convert that",
+            "layer {} is a Nydus data layer, and no layer above it has the annotation {}, which BuildKit drops after \
+             FROM a Nydus image; `nydusify convert` repairs such an image",
             layer.digest,
             names::ANNOTATION_BOOTSTRAP
         );
     }
+    if let Some(layer) = nydus.iter().find(|layer| !layer.is_nydus()) {
+        bail!(
+            "layer {} is a plain layer below the bootstrap, so the image lacks data; BuildKit needs \
+             force-compression=true with compression=nydus",
+            layer.digest
+        );
+    }
     Ok((nydus, plain))
+}
+
+/// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns whether it did.
+pub(super) fn restore_annotations(found: &mut FetchedManifest) -> bool {
+    let layers = &mut found.manifest.layers;
+    let blobs = layers.iter().take_while(|layer| layer.media_type == names::NYDUS_BLOB).count();
+    let is_marked = layers.iter().any(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    if is_marked || blobs == 0 || blobs == layers.len() {
+        return false;
+    }
+    tracing::warn!("the source's Nydus layers have lost their annotations; restoring them");
+    for (number, layer) in layers.iter_mut().enumerate().take(blobs + 1) {
+        let key = if number == blobs { names::ANNOTATION_BOOTSTRAP } else { names::ANNOTATION_BLOB };
+        layer.annotations.insert(key.into(), "true".into());
+    }
+    true
 }
 
 /// Returns whether an image has a Nydus layer.

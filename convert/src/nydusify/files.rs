@@ -15,7 +15,7 @@ use super::fetch::{self, FetchedManifest};
 use super::layer::{self, BuildContext, CpuPriority, Input};
 use super::location::Location;
 use super::progress::Progress;
-use super::retry::with_retry;
+use super::store::Blobs;
 use super::{download, readback};
 use crate::image::contents::Contents;
 use crate::layer::history::History;
@@ -32,14 +32,14 @@ pub(super) type Listed = (Layer, Vec<BodyDigest>);
 /// Reads a whole image.
 pub(super) async fn of_image(
     build: &BuildContext,
-    location: &Location,
+    (location, blobs): (&Location, &Blobs),
     image: &FetchedManifest,
     progress: &Progress,
 ) -> anyhow::Result<Inventory> {
     let (_, inputs) = Input::all(location, image).await?;
     let mut lowest = None;
     if let Some(bootstrap) = fetch::split(image)?.0.last() {
-        let downloaded = Downloaded::new(location, bootstrap, &build.work_dir, progress).await?;
+        let downloaded = Downloaded::new((location, blobs), bootstrap, &build.work_dir, progress).await?;
         let recipe = build.recipe;
         lowest = Some(downloaded.read(move |contents| list(contents, recipe)).await?);
     }
@@ -80,7 +80,7 @@ pub(super) struct Downloaded {
 
 impl Downloaded {
     pub(super) async fn new(
-        location: &Location,
+        (location, blobs): (&Location, &Blobs),
         bootstrap: &Descriptor,
         work_dir: &Path,
         progress: &Progress,
@@ -93,13 +93,12 @@ impl Downloaded {
         let ids = image.blobs().iter().flat_map(|blob| [blob.id.to_string(), blob.table_object().to_string()]);
         for id in ids.collect::<BTreeSet<_>>() {
             let digest = format!("sha256:{id}");
-            let what = format!("looking for blob {digest} of the bootstrap in {location}");
-            let size = with_retry(&what, async || location.size(&digest).await).await?;
+            let size = blobs.size(&digest).await?;
             let bar = progress.layer(&digest, size);
             bar.set_status("reading");
             let file =
                 private::options().write(true).create_new(true).open(dir.path().join(id)).with_context(context)?;
-            download::to_file(location, &Descriptor::blob(&digest, size), (file, work_dir), bar.clone()).await?;
+            download::to_file(blobs, &Descriptor::blob(&digest, size), (file, work_dir), bar.clone()).await?;
             bar.end("read");
         }
         Ok(Self { image, dir })

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use nydus_registry::Credential;
 use nydus_registry::registry::{Client, Reference};
+use nydus_registry::store::Bucket;
 use serde_json::{Value, json};
 
 use super::fetch::{self, PlatformFilter, bootstrap_layer};
@@ -45,6 +46,15 @@ pub struct Request {
 ///
 /// If the image cannot be read or mounted, or nydusd exits early.
 pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    mount_from(request, None, shutdown).await
+}
+
+/// Like [`mount`], with the blobs in `store`.
+pub async fn mount_from(
+    request: &Request,
+    store: Option<&Bucket>,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let Location::Repository { client, name } = &request.place else {
         bail!("only images in a registry can be mounted")
     };
@@ -55,10 +65,15 @@ pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> any
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap).await.context("the bootstrap cannot be read")?;
     let (boot, config) = (request.work_dir.join("image.boot"), request.work_dir.join("nydusd.json"));
-    let backend = backend(client, name, request.insecure, &request.credential).await?;
+    let backend = match store {
+        Some(bucket) => serde_json::to_value(bucket.backend())?,
+        None => {
+            json!({"type": "registry", "config": backend(client, name, request.insecure, &request.credential).await?})
+        }
+    };
     let document = json!({
         "device": {
-            "backend": {"type": "registry", "config": backend},
+            "backend": backend,
             "cache": {"type": "blobcache", "config": {"work_dir": request.work_dir.join("cache")}},
         },
         "mode": "direct", "digest_validate": true, "enable_xattr": true,

@@ -10,7 +10,8 @@ use anyhow::{Context as _, bail};
 use nydus_rafs::{BlobInfo, Bootstrap};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
-use nydus_registry::{Config, Credential};
+use nydus_registry::store::Bucket;
+use nydus_registry::{Backend, Credential};
 
 use super::assembly::table_file;
 use super::blob_file::BlobFile;
@@ -23,6 +24,7 @@ use super::mount::backend;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
+use super::store::Store;
 use crate::image::optimize;
 use crate::oci::{Descriptor, names};
 use crate::prefetch::file_list::PrefetchFile;
@@ -67,6 +69,11 @@ struct Optimized {
 ///
 /// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
+    optimize_in(request, None, progress).await
+}
+
+/// Like [`optimize()`], with the source's blobs in `store`, which receives the new one.
+pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let files = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
     let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")
@@ -79,17 +86,24 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     let mut members = readback::members(&request.origin, layer).await.context("the bootstrap cannot be read")?;
     let boot = members.iter().position(|(name, _)| name == BOOTSTRAP).map(|at| members.remove(at).1);
     let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
-    let registry = backend(client, name, request.insecure, &request.credential).await?;
+    let backend = match store {
+        Some(bucket) => bucket.backend().clone(),
+        None => Backend::from_parts("registry", backend(client, name, request.insecure, &request.credential).await?)?,
+    };
     let work_dir = request.work_dir.clone();
-    let building = tokio::task::spawn_blocking(move || build(boot, &registry, &files, &work_dir));
+    let building = tokio::task::spawn_blocking(move || build(boot, &backend, &files, &work_dir));
     let Optimized { bootstrap, info, file } = building.await.context("optimizing stopped")??;
 
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    let destination =
+        Destination { store: store.map(|bucket| Store { bucket: bucket.clone(), force: false }), ..destination };
     let mut layers = found.manifest.layers[..found.manifest.layers.len() - 1].to_vec();
-    copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
+    if store.is_none() {
+        copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
+    }
     let size = file.metadata().context("measuring the new blob")?.len();
     let blob = Descriptor::blob(&format!("sha256:{}", info.id), size);
-    destination.push(&blob.digest, size, &file).await?;
+    destination.end_data(&blob, &file, None).await?;
     layers.push(blob);
 
     members.insert(0, (BOOTSTRAP.to_owned(), bootstrap.clone()));
@@ -122,7 +136,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
 /// Builds the new bootstrap and blob in a temporary directory. The blob outlives it as an open file.
 fn build(
     bootstrap: Vec<u8>,
-    registry: &serde_json::Value,
+    backend: &Backend,
     files: &[PrefetchFile],
     work_dir: &std::path::Path,
 ) -> anyhow::Result<Optimized> {
@@ -134,11 +148,7 @@ fn build(
         .tempdir_in(work_dir)
         .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
-    let backend = Config::from_parts("registry", registry.clone())?;
-    optimize::optimize(
-        image,
-        &optimize::Request { backend: &backend, hot: files, blob_dir: dir.path(), output: &output },
-    )?;
+    optimize::optimize(image, &optimize::Request { backend, hot: files, blob_dir: dir.path(), output: &output })?;
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
     let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
     let Some(info) = built.blobs().get(before).cloned() else {

@@ -14,6 +14,7 @@ use super::download;
 use super::location::{Location, blocking};
 use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
 use super::spool::{Tail, stream_range};
+use super::store::{Blobs, Store};
 use crate::oci::{Descriptor, Index, Manifest, names};
 
 /// The part sizes to try in turn when a registry or proxy rejects a request as too large. The last is the default limit of the strictest
@@ -32,6 +33,8 @@ pub(super) struct Destination {
     pub(super) sibling: Option<String>,
     /// The number of upload sizes that were rejected as too large.
     pub(super) rejected_sizes: Arc<AtomicUsize>,
+    /// Receives the data blobs instead of `location`.
+    pub(super) store: Option<Store>,
 }
 
 /// An upload that was streamed while its blob was built.
@@ -55,11 +58,40 @@ impl Destination {
         if let Location::Repository { client, .. } = &location {
             client.will_push();
         }
-        Self { location, name, sibling, rejected_sizes: Arc::default() }
+        Self { location, name, sibling, rejected_sizes: Arc::default(), store: None }
+    }
+
+    /// Returns the place of the data blobs.
+    pub(super) fn blobs(&self) -> Blobs {
+        Blobs::of(&self.location, self.store.as_ref().map(|store| &store.bucket))
+    }
+
+    /// Like [`Self::end`], for a data blob.
+    pub(super) async fn end_data(
+        &self,
+        blob: &Descriptor,
+        file: &Arc<File>,
+        early: Option<EarlyUpload>,
+    ) -> anyhow::Result<bool> {
+        match &self.store {
+            None => self.end(&blob.digest, blob.size, file, early).await,
+            Some(store) if store.has(&blob.digest, blob.size).await? => Ok(false),
+            Some(store) => store.put(&blob.digest, file).await.map(|()| true),
+        }
+    }
+
+    /// Like [`Self::copy_blob`], for a data blob.
+    pub(super) async fn copy_data(&self, origin: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<bool> {
+        let is_there = match (&self.store, origin) {
+            (None, Blobs::Beside(origin)) => return self.with_origin(origin).copy_blob(origin, blob, work_dir).await,
+            (None, Blobs::Store(_)) => self.location.size(&blob.digest).await.is_ok(),
+            (Some(store), _) => store.has(&blob.digest, blob.size).await?,
+        };
+        Ok(!is_there && self.end_data(blob, &download::to_temp_file(origin, blob, work_dir).await?, None).await?)
     }
 
     /// Returns the same destination for blobs that come from `origin`.
-    pub(super) fn with_origin(&self, origin: &Location) -> Self {
+    fn with_origin(&self, origin: &Location) -> Self {
         Self { sibling: Self::new(self.location.clone(), self.name.clone(), origin).sibling, ..self.clone() }
     }
 
@@ -275,7 +307,7 @@ impl Destination {
                 }
             }
         }
-        let spool = download::to_temp_file(origin, blob, work_dir).await?;
+        let spool = download::to_temp_file(&Blobs::Beside(origin.clone()), blob, work_dir).await?;
         self.push(&blob.digest, blob.size, &spool).await
     }
 

@@ -17,7 +17,8 @@ use super::bundle;
 use super::download;
 use super::location::{Location, LocationError};
 use super::progress::LayerBar;
-use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
+use super::retry::{MAX_ATTEMPTS, retry_delay};
+use super::store::Blobs;
 use crate::oci::Descriptor;
 use crate::verify::{self, CompareMode, Inventory, VerifiedBlob, VerifyError};
 
@@ -89,7 +90,7 @@ impl CheckedBlob {
 /// Verifies the blobs that are not in `checked`, `concurrency` at a time, and compares the image with the source. Returns the number of
 /// entries and the total CPU time, including that of `checked`.
 pub(super) async fn compare(
-    location: &Location,
+    location: &Blobs,
     image: Image,
     mut source: Inventory,
     (algorithm, mode): (Algorithm, CompareMode),
@@ -138,36 +139,30 @@ async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
 }
 
 /// Fetches a blob's own chunk table and joins it with the bootstrap's chunks.
-async fn own_table(
-    location: &Location,
-    info: &BlobInfo,
-    referenced: Arc<ChunkTable>,
-) -> anyhow::Result<Arc<ChunkTable>> {
+async fn own_table(location: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTable>) -> anyhow::Result<Arc<ChunkTable>> {
     let Some(table) = &info.table else { return Ok(referenced) };
     let object = format!("sha256:{}", info.table_object());
-    let range = table.with_header();
-    let len = range.end - range.start;
-    let bytes = with_retry("reading a chunk table back", async || {
-        location.blob(&object, Some(range.clone())).await?.read(len).await
-    })
-    .await?;
+    let bytes = location.read(&object, table.with_header()).await.context("reading a chunk table back")?;
     let info = info.clone();
     Ok(timed(move || verify::chunks(&info, referenced, &bytes)).await?.0?)
 }
 
 /// Reads a blob back and verifies every referenced chunk.
-pub(super) async fn blob(
-    location: &Location,
-    info: &BlobInfo,
-    referenced: Arc<ChunkTable>,
-) -> anyhow::Result<CheckedBlob> {
+pub(super) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTable>) -> anyhow::Result<CheckedBlob> {
     let digest = format!("sha256:{}", info.id);
-    let table = own_table(location, info, referenced).await?;
+    let table = own_table(blobs, info, referenced).await?;
     let mut attempt = 0;
     loop {
         let (download, input) = download::channel();
         let (of, read) = (info.clone(), Arc::clone(&table));
         let checking = tokio::spawn(timed(move || verify::check_blob(&of, read, input)));
+        let Blobs::Beside(location) = blobs else {
+            // The client of a store has its own retries.
+            let blob = Descriptor::blob(&digest, blobs.size(&digest).await?);
+            blobs.clone().fetch(blob, download, LayerBar::hidden()).await?;
+            let (checked, cpu) = checking.await.context("the verification task failed")??;
+            return Ok(CheckedBlob { info: info.clone(), verified: checked?, cpu });
+        };
         let sending = async {
             let mut stream = location.blob(&digest, None).await?;
             while let Some(bytes) = stream.next().await? {

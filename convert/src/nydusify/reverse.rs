@@ -11,6 +11,7 @@ use std::time::Instant;
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::{Digest, NodeKind, Tree};
+use nydus_registry::store::Bucket;
 
 use super::convert::{Metrics, Request, VERIFY_FAILED, nanos};
 use super::copy;
@@ -22,6 +23,7 @@ use super::layer::{BuildContext, Input};
 use super::progress::Progress;
 use super::push::Destination;
 use super::spool::Spool;
+use super::store::Blobs;
 use crate::hashing::Hashing;
 use crate::image::contents::Contents;
 use crate::image::unpack;
@@ -30,12 +32,18 @@ use crate::path::WHITEOUT;
 use crate::recipe::Recipe;
 use crate::verify::{CompareMode, compare_lists};
 
-/// Converts and pushes an image, and returns its digest. Of the request's settings only `oci` and `verify` apply.
+/// Converts and pushes an image, and returns its digest. Of the request's settings only `oci` and `verify` apply. `store` has the
+/// source's blobs, if its registry does not.
 ///
 /// # Errors
 ///
 /// If the source is not a Nydus image or is damaged, a push fails, or the pushed image differs from the source.
-pub async fn reverse(request: &Request, progress: &Progress, metrics: &mut Metrics) -> anyhow::Result<String> {
+pub async fn reverse(
+    request: &Request,
+    store: Option<&Bucket>,
+    progress: &Progress,
+    metrics: &mut Metrics,
+) -> anyhow::Result<String> {
     let Request { source, origin, target, .. } = request;
     if target.digest().is_some() {
         bail!("the target {target} names a digest; name a tag");
@@ -49,8 +57,10 @@ pub async fn reverse(request: &Request, progress: &Progress, metrics: &mut Metri
     copy::name_omissions(index.as_ref(), &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>());
     let destination = Destination::new(request.destination.clone(), target.clone(), origin);
     let mut manifests = Vec::new();
-    for found in found {
-        manifests.push(image(request, &destination, found, progress, metrics).await?);
+    let blobs = Blobs::of(origin, store);
+    for mut found in found {
+        fetch::restore_annotations(&mut found);
+        manifests.push(image(request, (&blobs, &destination), found, progress, metrics).await?);
     }
     let (media_type, bytes) = match <[_; 1]>::try_from(manifests) {
         Ok([(descriptor, bytes)]) => (descriptor.media_type, bytes),
@@ -68,7 +78,7 @@ pub async fn reverse(request: &Request, progress: &Progress, metrics: &mut Metri
 /// Pushes and verifies the layers and the configuration of one platform, and returns its manifest.
 async fn image(
     request: &Request,
-    destination: &Destination,
+    (blobs, destination): (&Blobs, &Destination),
     source: FetchedManifest,
     progress: &Progress,
     metrics: &mut Metrics,
@@ -79,7 +89,7 @@ async fn image(
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
     let start = Instant::now();
-    let downloaded = Downloaded::new(origin, bootstrap, work_dir, progress).await?;
+    let downloaded = Downloaded::new((origin, blobs), bootstrap, work_dir, progress).await?;
     metrics.source_pull_elapsed += nanos(start.elapsed());
 
     let start = Instant::now();

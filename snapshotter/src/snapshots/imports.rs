@@ -23,7 +23,8 @@ impl Snapshots {
         Err(SnapshotError::Image(
             "this client unpacks a Nydus image without the annotations of its layers: remove the image, then pull it \
              with nerdctl or CRI, or on containerd 1.7 and newer load it with `nerdctl --snapshotter nydus load` or \
-             `ctr images import --local=false --snapshotter nydus`"
+             `ctr images import --local=false --snapshotter nydus`; BuildKit cannot build on a Nydus image, so name the \
+             original in FROM"
                 .to_owned(),
         ))
     }

@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use nydus_registry::store::Bucket;
 use nydus_registry::text::from_json;
-use nydus_registry::{Config, input};
+use nydus_registry::{Backend, input};
 use serde_json::{Value, json};
 
 /// A storage backend that flags describe.
 #[derive(Debug, Args)]
 pub(crate) struct BackendFlags {
-    /// Type of a storage backend
+    /// Type of a storage backend, such as s3 or oss
     #[arg(long)]
     backend_type: Option<String>,
     /// Configuration of the storage backend, as JSON
@@ -23,27 +24,35 @@ pub(crate) struct BackendFlags {
 }
 
 impl BackendFlags {
-    /// Returns the backend, if the flags name one.
-    pub(crate) fn config(&self) -> anyhow::Result<Option<Config>> {
-        let Some(kind) = &self.backend_type else { return Ok(None) };
-        if kind == "localfs" {
-            bail!("use --blob-dir for blobs in a directory");
-        }
-        let text = match (&self.backend_config, &self.backend_config_file) {
+    /// Returns the object store to write to, if the flags name one.
+    pub(crate) fn bucket(&self) -> anyhow::Result<Option<Bucket>> {
+        self.backend_type.as_ref().map(|kind| Ok(Bucket::parse(kind, &self.text()?)?)).transpose()
+    }
+
+    fn text(&self) -> anyhow::Result<String> {
+        Ok(match (&self.backend_config, &self.backend_config_file) {
             (Some(text), _) => text.clone(),
             (None, Some(path)) => {
                 input::read_text(path, input::MAX_CONFIG).with_context(|| format!("reading {}", path.display()))?
             }
             (None, None) => bail!("--backend-type needs --backend-config or --backend-config-file"),
-        };
-        let table = from_json(&text).context("reading the configuration of the storage backend")?;
-        Ok(Some(Config::from_parts(kind, table)?))
+        })
+    }
+
+    /// Returns the backend, if the flags name one.
+    pub(crate) fn config(&self) -> anyhow::Result<Option<Backend>> {
+        let Some(kind) = &self.backend_type else { return Ok(None) };
+        if kind == "localfs" {
+            bail!("use --blob-dir for blobs in a directory");
+        }
+        let table = from_json(&self.text()?).context("reading the configuration of the storage backend")?;
+        Ok(Some(Backend::from_parts(kind, table)?))
     }
 }
 
 /// Blobs in a file, a directory or a storage backend.
 #[derive(Debug, Args)]
-pub(crate) struct Backend {
+pub(crate) struct BlobSource {
     /// Read all data from this blob file
     #[arg(short = 'b', long, conflicts_with = "backend_type")]
     blob: Option<PathBuf>,
@@ -57,9 +66,9 @@ pub(crate) struct Backend {
     config: Option<PathBuf>,
 }
 
-impl Backend {
+impl BlobSource {
     /// Returns the backend that the flags name, by default the bootstrap's directory.
-    pub(crate) fn config(&self, bootstrap: &Path) -> anyhow::Result<Config> {
+    pub(crate) fn config(&self, bootstrap: &Path) -> anyhow::Result<Backend> {
         if let Some(config) = self.flags.config()? {
             return Ok(config);
         }
@@ -75,7 +84,7 @@ impl Backend {
                 || bootstrap.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).into();
             ("localfs".to_owned(), json!({ "dir": self.blob_dir.clone().unwrap_or_else(beside) }))
         };
-        Ok(Config::from_parts(&kind, table)?)
+        Ok(Backend::from_parts(&kind, table)?)
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use nydus_convert::image;
 use nydus_convert::image::compact::{self, Limits};
-use nydus_registry::Config;
+use nydus_registry::Backend;
 use serde_json::json;
 
 use crate::backend::BackendFlags;
@@ -47,7 +47,7 @@ pub(crate) struct Compact {
 pub(crate) fn run(flags: Compact) -> anyhow::Result<()> {
     let backend = match flags.backend.config()? {
         Some(backend) => backend,
-        None => Config::from_parts("localfs", json!({ "dir": flags.blob_dir }))?,
+        None => Backend::from_parts("localfs", json!({ "dir": flags.blob_dir }))?,
     };
     let default = || flags.bootstrap.with_extension("bootstrap.compact");
     let output = flags.output_bootstrap.clone().unwrap_or_else(default);

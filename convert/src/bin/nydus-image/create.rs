@@ -7,9 +7,12 @@ use clap::{Args, ValueEnum};
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
 use nydus_convert::image::create::{self, BlobTarget, BootstrapTarget, Source};
 use nydus_convert::layer::Whiteouts;
+use nydus_convert::nydusify::progress::Progress;
+use nydus_convert::nydusify::store::Store;
 use nydus_convert::pack::Recipe;
 use nydus_rafs::{Algorithm, BlobId, Compressor, Version};
 
+use crate::backend::BackendFlags;
 use crate::{PrefetchPolicy, dictionary, log_report, patterns};
 
 /// Stored chunk offsets have 40 bits.
@@ -143,6 +146,11 @@ pub(crate) struct Create {
     /// File of attributes by path (not supported yet)
     #[arg(long)]
     attributes: Option<PathBuf>,
+    #[command(flatten)]
+    backend: BackendFlags,
+    /// Upload blobs that the storage backend has already, too
+    #[arg(long, requires = "backend_type")]
+    backend_force_push: bool,
 }
 
 /// Fails for the first of these unsupported flags that is set.
@@ -296,6 +304,13 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         (None, None, _) if matches!(source, Source::RawTar | Source::Toc { .. }) => BlobTarget::Nowhere,
         (None, None, _) => bail!("--blob or --blob-dir is needed"),
     };
+    let upload = match (flags.backend.bucket()?, &blob, source) {
+        (None, ..) => None,
+        (Some(bucket), BlobTarget::Directory(dir), Source::Directory(_) | Source::Tar) => {
+            Some((Store { bucket, force: flags.backend_force_push }, dir.clone()))
+        }
+        _ => bail!("--backend-type uploads the blob from --blob-dir: use that flag, and a --type that ends in -rafs"),
+    };
     let request = create::Request {
         source,
         path: flags.source,
@@ -315,6 +330,10 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         dictionary: dictionary(flags.chunk_dict)?,
     };
     let report = create::create(&request)?;
+    if let Some((store, dir)) = upload {
+        let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
+        runtime.block_on(store.publish(&dir, &report.blobs, &Progress::on_stderr()))?;
+    }
     report.save(flags.output_json.as_ref())?;
     log_report(&report);
     Ok(())

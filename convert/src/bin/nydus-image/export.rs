@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::image::{self, export};
 use nydus_registry::text::from_json;
-use nydus_registry::{Config, input};
+use nydus_registry::{Backend, input};
 use serde_json::{Value, json};
 
 use crate::backend::backend_of;
@@ -38,7 +38,7 @@ pub(crate) struct Export {
 }
 
 /// Returns the bootstrap and backend of a blob cache entry in the old or new format.
-fn entry(path: &Path) -> anyhow::Result<(PathBuf, Config)> {
+fn entry(path: &Path) -> anyhow::Result<(PathBuf, Backend)> {
     let context = || format!("reading {}", path.display());
     let text = input::read_text(path, input::MAX_CONFIG).with_context(context)?;
     let entry: Value = from_json(&text).with_context(context)?;
@@ -48,7 +48,7 @@ fn entry(path: &Path) -> anyhow::Result<(PathBuf, Config)> {
     let old = || Some((config.get("backend_type")?.as_str()?.to_owned(), config.get("backend_config")?.clone()));
     let (kind, table) =
         backend_of(config).or_else(old).with_context(|| format!("{} names no backend", path.display()))?;
-    Ok((bootstrap.into(), Config::from_parts(&kind, table)?))
+    Ok((bootstrap.into(), Backend::from_parts(&kind, table)?))
 }
 
 pub(crate) fn run(flags: Export, out: &mut impl Write) -> anyhow::Result<()> {
@@ -60,7 +60,7 @@ pub(crate) fn run(flags: Export, out: &mut impl Write) -> anyhow::Result<()> {
         (None, Some(bootstrap), Some(dir)) => {
             let mut name = bootstrap.file_name().context("--bootstrap names no file")?.to_owned();
             name.push(".disk");
-            let backend = Config::from_parts("localfs", json!({ "dir": dir }))?;
+            let backend = Backend::from_parts("localfs", json!({ "dir": dir }))?;
             (bootstrap, backend, Some(dir.join(name)))
         }
         _ => anyhow::bail!("--bootstrap and --localfs-dir are needed, or --config"),

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
-use backend::Backend;
+use backend::BlobSource;
 use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use nydus_convert::image::inspect::{HELP, InspectError, Inspector};
 use nydus_convert::image::merge::Incompatible;
@@ -154,7 +154,7 @@ struct Unpack {
     #[arg(short = 'o', long)]
     output: PathBuf,
     #[command(flatten)]
-    backend: Backend,
+    backend: BlobSource,
 }
 
 /// Builds the command line. Values are named after their flags, because callers match the usage errors.

@@ -8,7 +8,7 @@ use nydus_convert::image::{self, optimize};
 use nydus_convert::prefetch::file_list::PrefetchFile;
 use nydus_registry::input;
 
-use crate::backend::Backend;
+use crate::backend::BlobSource;
 use crate::log_report;
 
 #[derive(Debug, Args)]
@@ -20,7 +20,7 @@ pub(crate) struct Optimize {
     #[arg(short = 'p', long)]
     prefetch_files: PathBuf,
     #[command(flatten)]
-    backend: Backend,
+    backend: BlobSource,
     /// Directory for the new blob
     #[arg(long)]
     output_blob_dir: PathBuf,

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
-use nydus_convert::nydusify::check::{self, Request, Verdict};
+use nydus_convert::nydusify::check::{self, Request, Stores, Verdict};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
-use crate::flags::{Insecure, OnePlatform};
+use crate::flags::{Insecure, OnePlatform, SourceBackend, TargetBackend};
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -32,26 +32,14 @@ pub(crate) struct Check {
     nydus_image: Option<PathBuf>,
     #[arg(long, env = "NYDUSD", hide = true)]
     nydusd: Option<PathBuf>,
-    #[arg(long, hide = true)]
-    source_backend_type: Option<String>,
-    #[arg(long, hide = true)]
-    source_backend_config: Option<String>,
-    #[arg(long, hide = true)]
-    target_backend_type: Option<String>,
-    #[arg(long, hide = true)]
-    target_backend_config: Option<String>,
+    #[command(flatten)]
+    source_backend: SourceBackend,
+    #[command(flatten)]
+    target_backend: TargetBackend,
 }
 
 pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()> {
-    let backends = [
-        &flags.source_backend_type,
-        &flags.source_backend_config,
-        &flags.target_backend_type,
-        &flags.target_backend_config,
-    ];
-    if backends.into_iter().any(Option::is_some) {
-        bail!("storage backends are not supported yet: check images whose blobs are in the registry");
-    }
+    let stores = Stores { source: flags.source_backend.bucket()?, target: flags.target_backend.bucket()? };
     let target = Endpoint::registry(&flags.target, flags.insecure.target);
     let source = flags.source.as_ref().map(|name| Endpoint::registry(name, flags.insecure.source));
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
@@ -65,7 +53,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         wanted: flags.platform.wanted(),
         work_dir: work_dir.path.clone(),
     };
-    let checked = check::check(&request, progress).await;
+    let checked = check::check_with(&request, &stores, progress).await;
     let endpoints: Vec<&Endpoint> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
     match checked
         .map_err(|error| with_auth_hint(error, &endpoints))

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use nydus_convert::nydusify::chunkdict::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
-use crate::flags::{Insecure, Platforms};
+use crate::flags::{Backend, Insecure, Platforms};
 
 #[derive(Debug, Args)]
 pub(crate) struct Chunkdict {
@@ -40,19 +40,13 @@ struct Generate {
     work_dir: PathBuf,
     #[arg(long, env = "NYDUS_IMAGE", hide = true)]
     nydus_image: Option<PathBuf>,
-    #[arg(long, env = "BACKEND_TYPE", hide = true)]
-    backend_type: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG", hide = true)]
-    backend_config: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG_FILE", hide = true)]
-    backend_config_file: Option<PathBuf>,
+    #[command(flatten)]
+    backend: Backend,
 }
 
 pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Result<()> {
     let Command::Generate(flags) = &flags.command;
-    if flags.backend_type.is_some() || flags.backend_config.is_some() || flags.backend_config_file.is_some() {
-        bail!("storage backends are not supported yet: name images whose blobs are in the registry");
-    }
+    let store = flags.backend.bucket()?;
     let target = Endpoint::registry(&flags.target, flags.insecure.target);
     let endpoints: Vec<Endpoint> =
         flags.sources.iter().map(|name| Endpoint::registry(name, flags.insecure.source)).collect();
@@ -68,7 +62,7 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
-    let created = chunkdict::generate(&request, progress).await;
+    let created = chunkdict::generate_in(&request, store.as_ref(), progress).await;
     let endpoints: Vec<&Endpoint> = endpoints.iter().chain([&target]).collect();
     let digest = created
         .map_err(|error| with_auth_hint(error, &endpoints))

@@ -6,10 +6,11 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::nydusify::commit::{self, Container, PathRule, Request};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_convert::nydusify::store::Store;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
-use crate::flags::Insecure;
+use crate::flags::{Backend, Insecure};
 
 #[derive(Debug, Args)]
 pub(crate) struct Commit {
@@ -33,6 +34,8 @@ pub(crate) struct Commit {
     maximum_times: usize,
     #[command(flatten)]
     insecure: Insecure,
+    #[command(flatten)]
+    backend: Backend,
     /// Directory for temporary files; made and removed again if it does not exist
     #[arg(long, env = "WORK_DIR", default_value = "./tmp")]
     work_dir: PathBuf,
@@ -50,6 +53,7 @@ pub(crate) async fn run(flags: &Commit, progress: &Progress) -> anyhow::Result<(
         origin: source.source(&work_dir.path).await?,
         target: target.name.clone(),
         destination: target.target().await.context("--target")?,
+        store: flags.backend.bucket()?.map(|bucket| Store { bucket, force: false }),
         paths: flags.with_path.clone(),
         maximum_times: flags.maximum_times,
         work_dir: work_dir.path.clone(),

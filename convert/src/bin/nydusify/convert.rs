@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
 use nydus_convert::nydusify::convert::{self, BuildCache, Metrics, Options, Request};
 use nydus_convert::nydusify::dictionary::{ChunkDict, ChunkDictRef};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::nydusify::reverse::reverse;
+use nydus_convert::nydusify::store::Store;
 use nydus_convert::pack::Recipe;
 use nydus_convert::prefetch::patterns;
 use nydus_rafs::codec::Search;
@@ -21,15 +22,7 @@ use nydus_registry::registry::Reference;
 use tempfile::NamedTempFile;
 
 use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
-use crate::flags::{Insecure, Platforms};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-#[value(rename_all = "snake_case")]
-enum Compression {
-    None,
-    Lz4Block,
-    Zstd,
-}
+use crate::flags::{Backend, Compression, Insecure, Platforms, SourceBackend};
 
 #[derive(Debug, Args)]
 pub(crate) struct Convert {
@@ -111,7 +104,12 @@ pub(crate) struct Convert {
     #[command(flatten)]
     cache: CacheFlags,
     #[command(flatten)]
-    unsupported: UnsupportedFlags,
+    backend: Backend,
+    /// Upload blobs that the object store has already, too
+    #[arg(long, env = "BACKEND_FORCE_PUSH")]
+    backend_force_push: bool,
+    #[command(flatten)]
+    source_backend: SourceBackend,
 }
 
 #[derive(Debug, Args)]
@@ -188,41 +186,11 @@ impl IgnoredFlags {
     }
 }
 
-/// Upstream flags that are not supported yet. They are parsed, so that the error can name them.
-#[derive(Debug, Args)]
-struct UnsupportedFlags {
-    #[arg(long, hide = true)]
-    source_backend_type: Option<String>,
-    #[arg(long, hide = true)]
-    source_backend_config: Option<String>,
-    #[arg(long, env = "BACKEND_TYPE", hide = true)]
-    backend_type: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG", hide = true)]
-    backend_config: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG_FILE", hide = true)]
-    backend_config_file: Option<PathBuf>,
-    #[arg(long, env = "BACKEND_FORCE_PUSH", hide = true)]
-    backend_force_push: bool,
-}
-
-impl UnsupportedFlags {
-    /// Returns the first unsupported flag that is set.
-    fn first_set(&self) -> Option<&'static str> {
-        let is_set = [
-            ("--source-backend-type", self.source_backend_type.is_some()),
-            ("--source-backend-config", self.source_backend_config.is_some()),
-            ("--backend-type", self.backend_type.is_some()),
-            ("--backend-config", self.backend_config.is_some()),
-            ("--backend-config-file", self.backend_config_file.is_some()),
-            ("--backend-force-push", self.backend_force_push),
-        ];
-        is_set.into_iter().find_map(|(flag, is_set)| is_set.then_some(flag))
-    }
-}
-
 pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<()> {
-    if let Some(flag) = flags.unsupported.first_set() {
-        bail!("{flag} is not supported yet; remove it, or use upstream nydusify for this image");
+    let store = flags.backend.bucket()?.map(|bucket| Store { bucket, force: flags.backend_force_push });
+    let source_store = flags.source_backend.bucket()?;
+    if flags.reverse && store.is_some() && source_store.is_none() {
+        bail!("a plain image has no blobs for --backend-type; name the source's store with --source-backend-type");
     }
     let source: Reference = flags.source.parse().context("--source")?;
     let target = target(flags, &source)?;
@@ -273,9 +241,9 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         verify: !flags.no_verify,
     };
     let mut metrics = Metrics::default();
-    let options = Options { cache: flags.cache.cache(&to).await.context("--build-cache")? };
+    let options = Options { cache: flags.cache.cache(&to).await.context("--build-cache")?, source_store, store };
     let outcome = match flags.reverse {
-        true => reverse(&request, progress, &mut metrics).await,
+        true => reverse(&request, options.source_store.as_ref(), progress, &mut metrics).await,
         false => convert::convert_with(&request, &options, progress, &mut metrics).await,
     };
     let saved = report.map(|report| report.save(outcome.is_ok().then_some(&metrics))).transpose();
@@ -313,12 +281,10 @@ impl Convert {
         if let Some((_, why)) = conflicts.into_iter().find(|(is_set, _)| *is_set) {
             bail!("{why}");
         }
-        let (compressor, algorithm) = match self.compressor {
+        let (compressor, algorithm) = match self.oci_ref {
             // The original layers determine these.
-            _ if self.oci_ref => (Compressor::Gzip, Algorithm::Sha256),
-            Compression::None => (Compressor::None, Algorithm::Blake3),
-            Compression::Lz4Block => (Compressor::Lz4Block, Algorithm::Blake3),
-            Compression::Zstd => (Compressor::Zstd, Algorithm::Blake3),
+            true => (Compressor::Gzip, Algorithm::Sha256),
+            false => (self.compressor.into(), Algorithm::Blake3),
         };
         let (aligned, search) = (self.fs_align_chunk, Search::Cached);
         Ok(Recipe { version, compressor, algorithm, chunk_size, aligned, batch_size, search, ..Recipe::default() })
@@ -390,7 +356,6 @@ mod tests {
     #[test]
     fn documented_command_line_parses() {
         let flags = flags(&["--target", "registry/name:nydus", "--nydus-image", "/usr/bin/nydus-image"]);
-        assert_eq!(flags.unsupported.first_set(), None);
         assert_eq!((flags.compressor, flags.fs_chunk_size), (Compression::Zstd, ChunkSize::DEFAULT));
         assert!(!flags.prefetch_patterns && flags.prefetch_dir.is_none(), "nothing is prefetched unless asked");
     }

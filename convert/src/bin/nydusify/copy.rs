@@ -9,7 +9,7 @@ use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
-use crate::flags::{Insecure, Platforms};
+use crate::flags::{Insecure, Platforms, SourceBackend};
 
 #[derive(Debug, Args)]
 pub(crate) struct Copy {
@@ -30,6 +30,8 @@ pub(crate) struct Copy {
     nydus_image: Option<PathBuf>,
     #[arg(long, hide = true)]
     push_chunk_size: Option<String>,
+    #[command(flatten)]
+    source_backend: SourceBackend,
 }
 
 /// Parses `file:///PATH` or an image reference. An image in a file takes its name from the `other` endpoint.
@@ -63,7 +65,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
-    let copied = copy::copy(&request, progress).await;
+    let copied = copy::copy_from(&request, flags.source_backend.bucket()?.as_ref(), progress).await;
     let digest = copied
         .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("copying {} to {}", flags.source, flags.target))?;

@@ -1,5 +1,6 @@
 //! `nydusify`: converts container images in registries to RAFS images.
 
+mod build;
 mod check;
 mod chunkdict;
 mod commit;
@@ -15,10 +16,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::ErrorKind;
-use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::go_flags::{self, Takes, Word};
 use nydus_registry::text::{self, OneLine};
@@ -58,22 +59,15 @@ enum Command {
     Mount(Box<mount::Mount>),
     /// Copy an image as it is, between registries, archives and OCI layouts
     Copy(Box<copy::Copy>),
-    /// Build a RAFS image from a directory (not supported yet)
+    /// Build a RAFS image from a directory
     #[command(alias = "pack")]
-    Build(Rest),
+    Build(Box<build::Build>),
     /// Copy the startup files of a RAFS image into a separate blob
     Optimize(Box<optimize::Optimize>),
     /// Make a RAFS image of a container, with its changes
     Commit(Box<commit::Commit>),
     /// Create chunk dictionaries
     Chunkdict(Box<chunkdict::Chunkdict>),
-}
-
-/// Flags of commands that are not implemented yet.
-#[derive(Debug, Args)]
-struct Rest {
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-    rest: Vec<String>,
 }
 
 fn main() -> ExitCode {
@@ -151,15 +145,11 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),
-        Command::Build(_) => unsupported("build"),
+        Command::Build(flags) => runtime.block_on(build::run(&flags, progress)),
         Command::Optimize(flags) => runtime.block_on(optimize::run(&flags, progress)),
         Command::Commit(flags) => runtime.block_on(commit::run(&flags, progress)),
         Command::Chunkdict(flags) => runtime.block_on(chunkdict::run(&flags, progress)),
     }
-}
-
-fn unsupported(command: &str) -> anyhow::Result<()> {
-    bail!("`nydusify {command}` is not supported yet; use upstream nydusify")
 }
 
 /// Returns a future that completes at SIGINT or SIGTERM, which no longer end the process.

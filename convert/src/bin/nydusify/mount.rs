@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::nydusify::mount::{self, Request};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};
-use crate::flags::OnePlatform;
+use crate::flags::{Backend, OnePlatform};
 
 #[derive(Debug, Args)]
 pub(crate) struct Mount {
@@ -33,18 +33,12 @@ pub(crate) struct Mount {
     /// The nydusd program [default: beside this program, else on PATH]
     #[arg(long, env = "NYDUSD")]
     nydusd: Option<PathBuf>,
-    #[arg(long, hide = true)]
-    backend_type: Option<String>,
-    #[arg(long, hide = true)]
-    backend_config: Option<String>,
-    #[arg(long, hide = true)]
-    backend_config_file: Option<String>,
+    #[command(flatten)]
+    backend: Backend,
 }
 
 pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
-    if [&flags.backend_type, &flags.backend_config, &flags.backend_config_file].into_iter().any(|flag| flag.is_some()) {
-        bail!("storage backends are not supported yet: mount images whose blobs are in the registry");
-    }
+    let store = flags.backend.bucket()?;
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("nydusd")));
     let nydusd =
         flags.nydusd.clone().or_else(|| beside.filter(|path| path.is_file())).unwrap_or_else(|| "nydusd".into());
@@ -66,6 +60,6 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         work_dir: std::path::absolute(own.path()).context("--work-dir")?,
         nydusd,
     };
-    let mounted = mount::mount(&request, crate::shutdown()?).await;
+    let mounted = mount::mount_from(&request, store.as_ref(), crate::shutdown()?).await;
     mounted.map_err(|error| with_auth_hint(error, &[&target])).with_context(|| format!("mounting {}", flags.target))
 }

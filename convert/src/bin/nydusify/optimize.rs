@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::nydusify::optimize::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
@@ -10,7 +10,7 @@ use nydus_registry::input;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};
-use crate::flags::{Insecure, OnePlatform};
+use crate::flags::{Insecure, OnePlatform, SourceBackend};
 
 #[derive(Debug, Args)]
 pub(crate) struct Optimize {
@@ -37,19 +37,12 @@ pub(crate) struct Optimize {
     nydus_image: Option<PathBuf>,
     #[arg(long, hide = true)]
     push_chunk_size: Option<String>,
-    #[arg(long, env = "BACKEND_TYPE", hide = true)]
-    source_backend_type: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG", hide = true)]
-    source_backend_config: Option<String>,
-    #[arg(long, env = "BACKEND_CONFIG_FILE", hide = true)]
-    source_backend_config_file: Option<PathBuf>,
+    #[command(flatten)]
+    source_backend: SourceBackend,
 }
 
 pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result<()> {
-    let backend = flags.source_backend_type.is_some() || flags.source_backend_config.is_some();
-    if backend || flags.source_backend_config_file.is_some() {
-        bail!("storage backends are not supported yet: name an image whose blobs are in the registry");
-    }
+    let store = flags.source_backend.bucket()?;
     let (source, target) = (
         Endpoint::registry(&flags.source, flags.insecure.source),
         Endpoint::registry(&flags.target, flags.insecure.target),
@@ -67,7 +60,7 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
         list: list.with_context(|| format!("reading the prefetch files {}", flags.prefetch_files.display()))?,
         work_dir: work_dir.path.clone(),
     };
-    let optimized = optimize::optimize(&request, progress).await;
+    let optimized = optimize::optimize_in(&request, store.as_ref(), progress).await;
     let digest = optimized
         .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("optimizing {} to {}", flags.source, flags.target))?;
