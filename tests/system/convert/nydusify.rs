@@ -1,6 +1,7 @@
 //! The commands of `nydusify`, against a registry with the smoke image.
 
 mod artifacts;
+mod builders;
 mod cache;
 mod check;
 mod chunk_dict;
@@ -9,6 +10,7 @@ mod formats;
 mod index;
 mod optimize;
 mod reverse;
+mod stores;
 mod transfer;
 
 use std::path::Path;

@@ -57,6 +57,10 @@ async fn conversion(node: &Machine) -> Result<()> {
     let script =
         |heading, index| anyhow::Ok([page.block("Converting images", 0)?, page.block(heading, index)?].concat());
     node.sh(&script("Convert", 0)?)?;
+    for heading in ["Build cache", "Back to a plain image", "Object stores"] {
+        node.sh(&script(heading, 0)?)?;
+    }
+    node.sh(&format!("nydusify check --source {APP}:1 --target {APP}:1-plain"))?;
     node.sh(&format!("nydusify copy --source {APP}:1 --target file:///srv/app.tar"))?;
     node.sh(&script("Archives", 0)?)?;
     node.sh(&script("Check, copy and mount", 0)?)?;
@@ -71,12 +75,15 @@ async fn conversion(node: &Machine) -> Result<()> {
     // nydusd saves the profile once the start has stopped reading.
     node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock profile | grep /bin/"))?;
     node.sh(&script("Speed up the first start", 0)?)?;
+    let container = format!("CONTAINER=$(ctr -n k8s.io containers ls -q 'image=={APP}:1-nydus')");
+    node.sh(&format!("{container}\n{}", script("Commit a container", 0)?))?;
     app.remove().await?;
     node.sh(&format!("nydusify check --source {APP}:1 --target {APP}:1-fast"))?;
 
     convert(node, 2)?;
     node.sh(&script("Share chunks between images", 0)?)?;
     node.sh("mkdir rootfs; echo content > rootfs/file")?;
+    node.sh(&script("Build from a directory", 0)?)?;
     node.sh(&script("Local files: nydus-image", 0)?)?;
     ensure!(node.sh("test -s image.disk; tar -xOf rootfs.tar")? == "content\n");
     // That needs a newer containerd than Debian 12's 1.6.
