@@ -1,7 +1,9 @@
 //! The commands of `nydusify`: images in registries and OCI layouts.
 
+pub mod build;
 pub mod check;
 pub mod chunkdict;
+pub mod commit;
 pub mod convert;
 pub mod copy;
 pub mod dictionary;
@@ -11,12 +13,19 @@ pub mod location;
 pub mod mount;
 pub mod optimize;
 pub mod progress;
+pub mod reverse;
+pub mod store;
 
 mod artifact;
 mod assembly;
+mod base;
+mod blob_file;
 pub(crate) mod bundle;
+mod cache;
+mod conversion;
 mod download;
 mod draft;
+mod files;
 mod gzip;
 mod layer;
 mod marker;

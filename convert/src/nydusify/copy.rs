@@ -1,19 +1,29 @@
 //! `nydusify copy`: copies images unchanged.
 //!
 //! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
-//! original layer is copied together with it.
+//! original layer is copied together with it. An index of which all platforms are wanted is copied byte for byte, with all its entries.
 
+use std::collections::HashSet;
 use std::path::Path;
 
-use anyhow::Context as _;
-use nydus_registry::registry::Reference;
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use nydus_rafs::BlobInfo;
+use nydus_registry::registry::{Manifest as Document, Reference};
+use nydus_registry::store::Bucket;
 
 use super::draft::join;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
-use super::location::Location;
+use super::layout::LayoutError;
+use super::location::{Location, LocationError};
 use super::progress::Progress;
 use super::push::Destination;
-use crate::oci::{Descriptor, names};
+use super::readback;
+use super::store::Blobs;
+use crate::oci::{Descriptor, Index, names};
+
+/// On an attestation in an index, as BuildKit writes it: the digest of the image that it describes.
+const ATTESTED: &str = "vnd.docker.reference.digest";
 
 /// The arguments of [`copy`].
 #[derive(Debug, Clone)]
@@ -38,24 +48,153 @@ pub struct Request {
 ///
 /// If something of the image is missing or damaged, or cannot be pushed.
 pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let (found, index) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
-        .await
-        .with_context(|| format!("reading {}", request.source))?;
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    for found in &found {
-        image(&request.origin, &destination, found, &request.work_dir, progress).await?;
-    }
-    let (media_type, bytes) = match (<[_; 1]>::try_from(found), index) {
-        (Ok([FetchedManifest { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
-        (Err(several), index) => {
-            for FetchedManifest { descriptor, bytes, .. } in &several {
-                destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+    copy_from(request, None, progress).await
+}
+
+/// Like [`copy`]. The blobs of Nydus images are read from `store`, and become layers.
+pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
+    let Request { origin, source, work_dir, .. } = request;
+    let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
+    let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
+    let (media_type, bytes) = if store.is_none() && (request.wanted == PlatformFilter::All || !root.is_index()) {
+        contents(origin, &destination, &root, work_dir, progress).await?;
+        (root.media_type.clone(), root.bytes.clone())
+    } else {
+        let found = fetch::select(origin, root.clone(), &request.wanted, true).await;
+        let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
+        let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
+        for found in &mut found {
+            match store.filter(|_| fetch::is_nydus(found)) {
+                Some(store) => *found = with_blobs(origin, store, &destination, found, work_dir, progress).await?,
+                None => image(origin, &destination, found, work_dir, progress).await?,
             }
-            join(several.into_iter().map(|found| found.descriptor).collect(), index, false)?
+        }
+        match <[_; 1]>::try_from(found) {
+            Ok([FetchedManifest { descriptor, bytes, .. }]) => {
+                name_omissions(index.as_ref(), &kept);
+                (descriptor.media_type, bytes)
+            }
+            Err(several) => {
+                for FetchedManifest { descriptor, bytes, .. } in &several {
+                    destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+                }
+                let mut entries: Vec<_> = several.into_iter().map(|found| found.descriptor).collect();
+                entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
+                kept.extend_from_slice(&entries);
+                name_omissions(index.as_ref(), &kept);
+                join(entries, index, false)?
+            }
         }
     };
     destination.tag(&media_type, &bytes).await?;
+    if origin.to_string() != request.destination.to_string() {
+        name_attachments(origin, &root.digest).await;
+    }
     Ok(Descriptor::of(&media_type, &bytes).digest)
+}
+
+/// Copies everything that a manifest or index refers to.
+async fn contents(
+    origin: &Location,
+    destination: &Destination,
+    root: &Document,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    let (mut open, mut indexes, mut seen) = (vec![root.clone()], Vec::new(), HashSet::new());
+    while let Some(document) = open.pop() {
+        if !document.is_index() {
+            image(origin, destination, &FetchedManifest::of(document.clone())?, work_dir, progress).await?;
+            if document.digest != root.digest {
+                destination.put(&document.digest, &document.media_type, &document.bytes).await?;
+            }
+            continue;
+        }
+        if indexes.len() > fetch::MAX_DEPTH {
+            bail!(
+                "the source's index has more than {} nested indexes, including {}",
+                fetch::MAX_DEPTH,
+                document.digest
+            );
+        }
+        let entries = fetch::parse_index(&document.bytes)?.manifests;
+        for entry in &entries {
+            // An index that is listed again is visited again, which keeps it behind all that list it.
+            if entry.is_index() || seen.insert(entry.digest.clone()) {
+                let listed = fetch::document(origin, &entry.digest).await;
+                open.push(listed.with_context(|| format!("reading {} of the index", describe(entry)))?);
+            }
+        }
+        indexes.push(document);
+    }
+    // A registry accepts an index only after its entries. The caller pushes the root.
+    for index in indexes.iter().skip(1).rev() {
+        destination.put(&index.digest, &index.media_type, &index.bytes).await?;
+    }
+    Ok(())
+}
+
+/// Copies the entries of `index` that attest one of `images`, and returns them.
+pub(super) async fn attestations(
+    origin: &Location,
+    destination: &Destination,
+    index: Option<&Index>,
+    images: &[Descriptor],
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Vec<Descriptor>> {
+    let mut copied = Vec::new();
+    for entry in index.iter().flat_map(|index| &index.manifests) {
+        if images.iter().any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest)) {
+            let copying = async {
+                let document = fetch::document(origin, &entry.digest).await?;
+                contents(origin, destination, &document, work_dir, progress).await?;
+                destination.put(&document.digest, &document.media_type, &document.bytes).await
+            };
+            copying.await.with_context(|| format!("copying {}", describe(entry)))?;
+            copied.push(entry.clone());
+        }
+    }
+    Ok(copied)
+}
+
+/// Logs the entries of `index` that are not among `kept`.
+pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
+    let entries = index.iter().flat_map(|index| &index.manifests);
+    let omitted: Vec<_> =
+        entries.filter(|entry| kept.iter().all(|kept| kept.digest != entry.digest)).map(describe).collect();
+    if !omitted.is_empty() {
+        tracing::warn!("left out of the source's index: {}", omitted.join(", "));
+    }
+}
+
+/// Logs the signatures and other artifacts that refer to the source, which are no part of it.
+async fn name_attachments(origin: &Location, digest: &str) {
+    let Location::Repository { client, name } = origin else { return };
+    // The tag under which cosign stores signatures.
+    let tag = format!("{}.sig", digest.replace(':', "-"));
+    match tokio::try_join!(client.referrers(name, digest, None), client.has_manifest(name, &tag)) {
+        Ok((referrers, signature)) => {
+            let referrers = referrers.manifests().iter().map(|entry| entry.digest().to_string());
+            let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
+            if !omitted.is_empty() {
+                tracing::warn!("signatures and referrers of the source are left out: {}", omitted.join(", "));
+            }
+        }
+        Err(error) => {
+            tracing::info!(%error, "signatures and referrers of the source are left out, and cannot be listed");
+        }
+    }
+}
+
+/// Names an entry of an index.
+fn describe(entry: &Descriptor) -> String {
+    let digest = &entry.digest;
+    match (entry.annotations.get(ATTESTED), &entry.platform) {
+        (Some(_), _) => format!("the attestation {digest}"),
+        (None, Some(platform)) => format!("the image {digest} for {platform}"),
+        (None, None) => format!("the entry {digest}"),
+    }
 }
 
 /// Copies the layers and configuration of a manifest.
@@ -67,9 +206,80 @@ pub(super) async fn image(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     let FetchedManifest { manifest, .. } = found;
+    if manifest.layers.first().is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP)) {
+        tracing::warn!("blobs in an object store are left out; --source-backend-type makes them layers");
+    }
     layers(origin, destination, &manifest.layers, work_dir, progress).await?;
     let config = fetch::blob(origin, &manifest.config, fetch::MAX_CONFIG).await?;
     destination.push_bytes(&manifest.config.digest, config).await
+}
+
+/// Copies a Nydus image whose blobs are in `store`, and returns its manifest with a layer for each.
+async fn with_blobs(
+    origin: &Location,
+    store: &Bucket,
+    destination: &Destination,
+    found: &FetchedManifest,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<FetchedManifest> {
+    let (bootstrap, listed) = fetch::split(found)?.0.split_last().context("the source has no bootstrap")?;
+    let boot = readback::bootstrap(origin, bootstrap).await.context("the bootstrap cannot be read")?;
+    let (blobs, mut manifest) = (Blobs::Store(store.clone()), found.manifest.clone());
+    let below = data_layers(&blobs, listed, boot.blobs()).await?;
+    data(&blobs, destination, &below, work_dir, progress).await?;
+    layers(origin, destination, &manifest.layers[listed.len()..], work_dir, progress).await?;
+
+    let mut config = fetch::config(origin, &manifest.config).await?;
+    let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
+    diff_ids.splice(..listed.len(), below.iter().map(|layer| layer.digest.clone()));
+    config["rootfs"]["diff_ids"] = diff_ids.into();
+    let config = Bytes::from(config.to_string());
+    manifest.config = Descriptor::of(&manifest.config.media_type, &config);
+    destination.push_bytes(&manifest.config.digest, config).await?;
+    manifest.layers.splice(..listed.len(), below);
+    let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
+    let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);
+    Ok(FetchedManifest { descriptor: Descriptor { digest, size, ..found.descriptor.clone() }, manifest, bytes })
+}
+
+/// Returns the `listed` data layers of an image, and one for each of its `blobs` that they lack.
+pub(super) async fn data_layers(
+    origin: &Blobs,
+    listed: &[Descriptor],
+    blobs: impl IntoIterator<Item = &BlobInfo>,
+) -> anyhow::Result<Vec<Descriptor>> {
+    let mut layers = listed.to_vec();
+    for info in blobs {
+        let [table, data] = [&info.table_object(), &info.id].map(|id| format!("sha256:{id}"));
+        for digest in [&table, &data] {
+            if layers.iter().all(|layer| layer.digest != *digest) {
+                let size =
+                    origin.size(digest).await.context("a blob is missing; if it is in an object store, name that")?;
+                let mut layer = Descriptor::blob(digest, size);
+                layer.annotations.extend((*digest != data).then(|| (names::ANNOTATION_REF.to_owned(), data.clone())));
+                layers.push(layer);
+            }
+        }
+    }
+    Ok(layers)
+}
+
+/// Copies data layers.
+pub(super) async fn data(
+    origin: &Blobs,
+    destination: &Destination,
+    layers: &[Descriptor],
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    for layer in layers {
+        let bar = progress.layer(&layer.digest, layer.size);
+        bar.set_status("copying");
+        let sent = destination.copy_data(origin, layer, work_dir).await.with_context(|| format!("copying {layer}"))?;
+        bar.end(if sent { "copied" } else { "was there" });
+    }
+    Ok(())
 }
 
 /// Copies layers, and the original layers that they reference.
@@ -83,16 +293,38 @@ pub(super) async fn layers(
     for layer in layers {
         let bar = progress.layer(&layer.digest, layer.size);
         bar.set_status("copying");
+        if let Location::Layout(layout) = origin
+            && layer.media_type == names::NYDUS_BLOB
+            && let Err(error @ LocationError::Layout(LayoutError::Missing { .. })) = origin.size(&layer.digest).await
+        {
+            let path = layout.path().display();
+            return Err(error)
+                .context(format!("{path} lacks data, which `docker save` omits; make it with `nydusify copy`"));
+        }
         let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
             destination.copy_blob(origin, blob, work_dir).await.with_context(named)
         };
         let sent = copy_blob(layer).await?;
-        if let Some(original) = layer.annotations.get(names::ANNOTATION_REF) {
+        if let Some(original) = unlisted_original(layer, layers) {
             let size = origin.size(original).await.with_context(|| format!("the original layer {original}"))?;
             copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
         }
         bar.end(if sent { "copied" } else { "was there" });
     }
     Ok(())
+}
+
+/// Returns the digest of the original that `layer` references, with a warning, if it is not among the image's `layers`.
+pub(super) fn unlisted_original<'l>(layer: &'l Descriptor, layers: &[Descriptor]) -> Option<&'l str> {
+    let original = layer.annotations.get(names::ANNOTATION_REF)?;
+    if layers.iter().any(|layer| layer.digest == *original) {
+        return None;
+    }
+    tracing::warn!(
+        layer = original,
+        "the manifest does not list this original layer, so a garbage collection of the registry may delete it; \
+         convert the original image again"
+    );
+    Some(original)
 }
