@@ -144,6 +144,12 @@ impl Daemon {
 
     /// Sends the holder's socket path to the supervisor.
     pub(super) fn send_to_supervisor(&self, supervisor: &Path) -> Result<(), DaemonError> {
+        // Between the takeover and the start there is no link yet. The holder stays the same, and will have this daemon's layout.
+        let taken_over = lock(&self.0.takeover_socket).clone();
+        if let Some(holder) = taken_over {
+            return supervisor::send(supervisor, &holder, crate::fuse::requests::LAYOUT)
+                .map_err(|error| self.failed(error));
+        }
         let link = self.0.link.get().ok_or(DaemonError::Unsupported)?;
         let holder = link.path().ok_or(DaemonError::Unsupported)?;
         supervisor::send(supervisor, holder, link.layout()).map_err(|error| self.failed(error))

@@ -269,6 +269,10 @@ fn upstream_supervisor_drives_takeover() {
         if way != "is replaced" {
             supervisor.give(&next);
         }
+        // A supervisor may ask for the state before the start.
+        let given = supervisor.state.clone();
+        supervisor.fetch(&next);
+        assert_eq!(supervisor.state, given, "{way}");
         block_on(next.start()).unwrap();
         assert_eq!(block_on(next.info()).unwrap().state, DaemonState::Running, "{way}");
         assert!(block_on(next.info()).unwrap().backend_collection.unwrap().contains_key("/1"), "{way}");
