@@ -52,6 +52,31 @@ fn template_may_omit_cache_dir() {
 }
 
 #[test]
+fn store_survives_a_takeover_and_hides_its_secrets() {
+    let table = json!({"region": "r", "bucket_name": "b", "endpoint": "e", "addr": "http://a", "access_key_id": "hidden",
+        "access_key_secret": "hidden", "session_token": "hidden", "proxy": {"url": "http://u:hidden@p"}});
+    for kind in ["s3", "oss", "http-proxy"] {
+        let text = v1(|document| document["device"]["backend"] = json!({"type": kind, "config": table}));
+        let Parsed { config, ignored } = parse_any(&text).unwrap();
+        assert_eq!((config.backend.kind().name(), ignored.len()), (kind, 0));
+        assert_eq!(parse_any(&config.document().to_string()).unwrap().config.backend, config.backend);
+        assert!(!format!("{config:?} {}", config.echo()).contains("hidden"), "{}", config.echo());
+        assert!(
+            parse(&text).unwrap_err().to_string().contains("device.backend.type"),
+            "the released type has no store"
+        );
+    }
+}
+
+#[test]
+fn registry_table_of_version_2_stands_in_for_a_store() {
+    let text = json!({"version": 2, "cache": {}, "rafs": {},
+        "backend": {"type": "http-proxy", "http-proxy": {"addr": "/s"}, "registry": {"scheme": "http"}}});
+    let template = Template::parse(&text.to_string()).unwrap().without_store();
+    assert_eq!((template.backend_kind(), template.backend("scheme")), ("registry", Some(&json!("http"))));
+}
+
+#[test]
 fn fscache_document_is_rejected() {
     let error = parse(r#"{"type": "bootstrap", "config": {"backend_type": "registry"}}"#).unwrap_err().to_string();
     assert!(error.contains("`type`") && error.contains("fscache"), "{error}");

@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use nydus_test_support::stores::bucket::Bucket;
+use nydus_test_support::stores::seaweed::Seaweed;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, Layer, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
@@ -83,6 +84,29 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
     ensure!(sent > 0 && sent <= size + 16, "the bucket has sent {sent} bytes of {size}");
     fixture.run(&stack, 1).await?;
     ensure!(!stack.log().contains("hidden"), "{}", stack.log());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs SeaweedFS"]
+async fn image_is_converted_into_a_real_server_and_runs_from_it() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let Some(server) = Seaweed::start()? else { return Ok(()) };
+    let fixture = Fixture::new("seaweed", 1).await?;
+    // A repository of its own, which has none of the blobs.
+    let [source, target] = ["app:oci", "stored:1"].map(|name| format!("{}/{name}", fixture.registry.host));
+    let convert = |table: Value| {
+        let mut command = nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?;
+        run(command.args(["--backend-type=s3", &format!("--backend-config={table}")]))
+    };
+    let error = convert(server.session(true)?).err().context("an expired token was accepted")?;
+    ensure!(format!("{error:#}").contains("session_token`"), "{error:#}");
+    convert(server.config())?;
+    let stack = fixture.stack(&template("s3", server.session(false)?), "")?;
+    stack.cri().await?.pull(&target).await?;
+    ensure!(stack.output(&target, "stores-real", &["cat", "/number"]).with_context(|| stack.log())? == "0");
     Ok(())
 }
 
