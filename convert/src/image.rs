@@ -4,7 +4,7 @@ mod cache;
 pub mod check;
 pub mod chunkdict;
 pub mod compact;
-mod contents;
+pub(crate) mod contents;
 mod copy;
 pub mod create;
 pub mod export;
@@ -17,7 +17,7 @@ pub mod output;
 #[cfg(test)]
 mod properties;
 pub mod report;
-mod rewrite;
+pub(crate) mod rewrite;
 pub mod stat;
 pub mod unpack;
 mod verity;

@@ -18,9 +18,11 @@ pub use crate::compat::verify::*;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
+mod lists;
 
 pub use inventory::{Contents, Inventory};
 use inventory::{Entry, Payload, Records};
+pub(crate) use lists::compare_lists;
 
 /// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +90,11 @@ pub enum CompareMode {
 pub struct VerifiedBlob(Arc<ChunkTable>);
 
 impl VerifiedBlob {
+    /// Takes the chunks of a blob that is not read again.
+    pub(crate) fn assumed(chunks: Arc<ChunkTable>) -> Self {
+        Self(chunks)
+    }
+
     /// Returns the digest and plain length of a chunk.
     fn get(&self, extent: &Extent) -> Option<(Digest, u64)> {
         let chunk = self.0.at(extent.chunk, extent.plain.start)?;

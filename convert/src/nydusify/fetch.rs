@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
+use nydus_registry::registry::Manifest as Document;
 
 use super::location::Location;
 use super::retry::with_retry;
@@ -16,7 +17,7 @@ pub(super) const MAX_CONFIG: u64 = 16 << 20;
 /// The limit of index entries without a platform whose configuration is fetched.
 const MAX_PLATFORM_LOOKUPS: usize = 16;
 /// The limit of nested indexes.
-const MAX_DEPTH: usize = 8;
+pub(super) const MAX_DEPTH: usize = 8;
 
 /// A manifest and its descriptor.
 #[derive(Debug, Clone)]
@@ -27,6 +28,19 @@ pub(super) struct FetchedManifest {
     pub(super) bytes: Bytes,
 }
 
+impl FetchedManifest {
+    pub(super) fn of(document: Document) -> anyhow::Result<Self> {
+        let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
+        let manifest = parse(&document.media_type, &document.bytes)?;
+        Ok(Self { descriptor, manifest, bytes: document.bytes })
+    }
+}
+
+/// Reads the manifest or index that a tag or digest names.
+pub(super) async fn document(location: &Location, target: &str) -> anyhow::Result<Document> {
+    with_retry("reading the source's manifest", async || location.manifest(target).await).await
+}
+
 /// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
 pub(super) async fn manifests(
     location: &Location,
@@ -34,11 +48,18 @@ pub(super) async fn manifests(
     wanted: &PlatformFilter,
     nydus: bool,
 ) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
-    let document = with_retry("reading the source's manifest", async || location.manifest(target).await).await?;
+    select(location, document(location, target).await?, wanted, nydus).await
+}
+
+/// Like [`manifests`], from the top-level document.
+pub(super) async fn select(
+    location: &Location,
+    document: Document,
+    wanted: &PlatformFilter,
+    nydus: bool,
+) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
     if !document.is_index() {
-        let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
-        let manifest = parse(&document.media_type, &document.bytes)?;
-        return Ok((vec![FetchedManifest { descriptor, manifest, bytes: document.bytes }], None));
+        return Ok((vec![FetchedManifest::of(document)?], None));
     }
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
@@ -113,7 +134,7 @@ fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
+pub(super) fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
     reject_ambiguous(bytes)?;
     serde_json::from_slice(bytes).context("the source's index is invalid")
 }
@@ -279,4 +300,48 @@ pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Res
 /// Returns the bootstrap layer of a nydus image.
 pub(super) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
     found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
+}
+
+/// Splits the layers of an image into its Nydus part, which is empty or ends in the bootstrap, and the plain layers on top.
+pub(super) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &[Descriptor])> {
+    let layers = &found.manifest.layers;
+    let bootstrap = layers.iter().rposition(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    let (nydus, plain) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
+    if let Some(layer) = plain.iter().find(|layer| layer.is_nydus()) {
+        bail!(
+            "layer {} is a Nydus data layer, and no layer above it has the annotation {}, which BuildKit drops after \
+             FROM a Nydus image; `nydusify convert` repairs such an image",
+            layer.digest,
+            names::ANNOTATION_BOOTSTRAP
+        );
+    }
+    if let Some(layer) = nydus.iter().find(|layer| !layer.is_nydus()) {
+        bail!(
+            "layer {} is a plain layer below the bootstrap, so the image lacks data; BuildKit needs \
+             force-compression=true with compression=nydus",
+            layer.digest
+        );
+    }
+    Ok((nydus, plain))
+}
+
+/// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns whether it did.
+pub(super) fn restore_annotations(found: &mut FetchedManifest) -> bool {
+    let layers = &mut found.manifest.layers;
+    let blobs = layers.iter().take_while(|layer| layer.media_type == names::NYDUS_BLOB).count();
+    let is_marked = layers.iter().any(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    if is_marked || blobs == 0 || blobs == layers.len() {
+        return false;
+    }
+    tracing::warn!("the source's Nydus layers have lost their annotations; restoring them");
+    for (number, layer) in layers.iter_mut().enumerate().take(blobs + 1) {
+        let key = if number == blobs { names::ANNOTATION_BOOTSTRAP } else { names::ANNOTATION_BLOB };
+        layer.annotations.insert(key.into(), "true".into());
+    }
+    true
+}
+
+/// Returns whether an image has a Nydus layer.
+pub(super) fn is_nydus(found: &FetchedManifest) -> bool {
+    found.manifest.layers.iter().any(Descriptor::is_nydus)
 }

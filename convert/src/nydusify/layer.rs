@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
+use nydus_rafs::{BlobInfo, ChunkTable, Compressor, Digest, Version};
 use tokio::sync::{mpsc, oneshot};
 
 use super::artifact::{self, Group};
+use super::blob_file::BlobFile;
+use super::convert::Request;
 use super::download::{DownloadReader, channel, fetch, require_sha256};
-use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact};
+use super::fetch::{FetchedManifest, config, declared_compression, diff_ids, reject_artifact, split};
 use super::location::Location;
 use super::progress::LayerBar;
 use super::spool::Spool;
@@ -38,10 +40,12 @@ pub(super) enum Input {
     Layer { layer: Box<Descriptor>, diff_id: String },
     /// Layers of an artifact.
     Files(Group),
+    /// The uncompressed tar of a container's changes. `layer` has its size, and a name for messages.
+    Changes { layer: Box<Descriptor>, file: Arc<File> },
 }
 
 impl Input {
-    /// Returns the image configuration of `source` and its inputs, lowest first.
+    /// Returns the image configuration of `source` and its inputs, lowest first. The Nydus part of an image is no input.
     pub(super) async fn all(
         location: &Location,
         source: &FetchedManifest,
@@ -51,16 +55,19 @@ impl Input {
             let inputs = Group::all(manifest)?.into_iter().map(Self::Files).collect();
             return Ok((artifact::config(&source.descriptor)?, inputs));
         }
-        reject_artifact(manifest)?;
+        let below = split(source)?.0.len();
+        if below == 0 {
+            reject_artifact(manifest)?;
+        }
         let config = config(location, &manifest.config).await?;
-        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?);
+        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?).skip(below);
         Ok((config, layers.map(|(layer, diff_id)| Self::Layer { layer: Box::new(layer.clone()), diff_id }).collect()))
     }
 
     /// Returns the layer, or the first of several.
     pub(super) fn layer(&self) -> &Descriptor {
         match self {
-            Self::Layer { layer, .. } => layer,
+            Self::Layer { layer, .. } | Self::Changes { layer, .. } => layer,
             Self::Files(group) => group.first(),
         }
     }
@@ -68,7 +75,7 @@ impl Input {
     /// Returns the stored size.
     pub(super) fn size(&self) -> u64 {
         match self {
-            Self::Layer { layer, .. } => layer.size,
+            Self::Layer { layer, .. } | Self::Changes { layer, .. } => layer.size,
             Self::Files(group) => group.size(),
         }
     }
@@ -78,6 +85,7 @@ impl Input {
         match self {
             Self::Layer { layer, .. } => error.context(layer.to_string()),
             Self::Files(_) => error,
+            Self::Changes { .. } => error.context("the container's changes"),
         }
     }
 }
@@ -91,11 +99,10 @@ pub(super) struct ConvertedLayer {
     pub(super) info: Option<BlobInfo>,
     pub(super) chunks: Arc<ChunkTable>,
     /// The blob.
-    pub(super) file: Arc<File>,
+    pub(super) file: BlobFile,
     pub(super) digest: Digest,
-    pub(super) size: u64,
-    /// The digest of the referenced layer, if the data stays there.
-    pub(super) original: Option<String>,
+    /// The referenced layer, if the data stays there.
+    pub(super) original: Option<Descriptor>,
 }
 
 /// The state that all layers of a run share.
@@ -135,7 +142,7 @@ pub(super) async fn convert_layer(
             require_sha256(layer)?;
             let (download, input) = channel();
             let fetching = fetch(location.clone(), Descriptor::clone(layer), download, bar.clone());
-            let (original, weight) = (layer.digest.clone(), layer.size);
+            let (original, weight) = (Descriptor::clone(layer), layer.size);
             let work = move || match build.refer {
                 true => refer(&build, input, out, rules, original),
                 false => convert(&build, (input, out), declared_compression, (rules, weight), check),
@@ -150,6 +157,11 @@ pub(super) async fn convert_layer(
                 );
             }
             converted
+        }
+        Input::Changes { layer, file } => {
+            let (input, weight) = (bar.counting(Arc::clone(file)), layer.size);
+            let work = move || convert(&build, (input, out), Some(LayerCompression::Plain), (rules, weight), false);
+            while_fetching(async { Ok(()) }, cpu_priority, work).await?.0
         }
         Input::Files(group) => {
             // Each waiting reader buffers data, so the downloads stay only one layer ahead.
@@ -207,7 +219,7 @@ fn convert_files(
 /// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
 fn convert(
     build: &BuildContext,
-    (input, out): (DownloadReader, Spool),
+    (input, out): (impl Read + Send, Spool),
     declared_compression: Option<LayerCompression>,
     (rules, weight): (Rules, u64),
     check: bool,
@@ -241,7 +253,7 @@ fn refer(
     input: DownloadReader,
     out: Spool,
     rules: Rules,
-    original: String,
+    original: Descriptor,
 ) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
     let IndexedLayer { layer, bodies, reference, tar } = reference::read(input, rules, build.recipe.chunk_size)?;
     let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
@@ -249,6 +261,32 @@ fn refer(
 }
 
 impl BuildContext {
+    /// Starts the worker threads of a conversion, and loads its chunk dictionary.
+    pub(super) async fn of(request: &Request) -> anyhow::Result<Self> {
+        Ok(Self {
+            pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
+            recipe: request.recipe,
+            refer: request.refer,
+            dictionary: match &request.dictionary {
+                Some(known) => Arc::new(known.load(request.recipe).await?),
+                None => Arc::default(),
+            },
+            work_dir: Arc::from(request.work_dir.as_path()),
+        })
+    }
+
+    /// Returns a context that only computes the digests of files, with the algorithm and chunk size of `like`.
+    pub(super) fn for_digests(like: Recipe, work_dir: &Path) -> anyhow::Result<Self> {
+        let Recipe { algorithm, chunk_size, .. } = like;
+        Ok(Self {
+            pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
+            recipe: Recipe { compressor: Compressor::None, algorithm, chunk_size, ..Recipe::default() },
+            refer: false,
+            dictionary: Arc::default(),
+            work_dir: Arc::from(work_dir),
+        })
+    }
+
     /// Creates a spool file in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)
@@ -293,7 +331,7 @@ impl BuildContext {
         mut layer: Layer,
         bodies: Vec<BodyDigest>,
         mut sealed: Sealed<Spool>,
-        original: Option<String>,
+        original: Option<Descriptor>,
     ) -> anyhow::Result<ConvertedLayer> {
         let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
         layer.mark_implied();
@@ -306,6 +344,6 @@ impl BuildContext {
         let Finished { out, digest, size, .. } = finished;
         let file = out.end().with_context(|| self.error_context())?;
         allocator::trim_heap(len);
-        Ok(ConvertedLayer { layer, bodies, info, chunks, file, digest, size, original })
+        Ok(ConvertedLayer { layer, bodies, info, chunks, file: BlobFile::complete(file, size), digest, original })
     }
 }

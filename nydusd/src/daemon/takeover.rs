@@ -144,6 +144,12 @@ impl Daemon {
 
     /// Sends the holder's socket path to the supervisor.
     pub(super) fn send_to_supervisor(&self, supervisor: &Path) -> Result<(), DaemonError> {
+        // Between the takeover and the start there is no link yet. The holder stays the same, and will have this daemon's layout.
+        let taken_over = lock(&self.0.takeover_socket).clone();
+        if let Some(holder) = taken_over {
+            return supervisor::send(supervisor, &holder, crate::fuse::requests::LAYOUT)
+                .map_err(|error| self.failed(error));
+        }
         let link = self.0.link.get().ok_or(DaemonError::Unsupported)?;
         let holder = link.path().ok_or(DaemonError::Unsupported)?;
         supervisor::send(supervisor, holder, link.layout()).map_err(|error| self.failed(error))
@@ -196,7 +202,7 @@ impl Daemon {
         let mode = self.state().session.as_ref().map_or(self.0.settings.session.mode, |session| session.mode());
         self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
-            let slowest = table.images().map(|image| image.spec().config.request_deadline().as_millis()).max();
+            let slowest = table.images().map(|image| image.description().config.request_deadline().as_millis()).max();
             requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
             let certificates = lock(&daemon.certificates).contents.clone();

@@ -32,6 +32,7 @@ mod routes;
 mod security;
 mod server;
 mod sources;
+mod stores;
 mod swarm;
 mod tls;
 mod uploads;
