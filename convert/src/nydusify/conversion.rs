@@ -70,7 +70,8 @@ impl Conversion<'_> {
     ) -> anyhow::Result<Converted> {
         let is_repaired = fetch::restore_annotations(&mut source);
         let (nydus, plain) = fetch::split(&source)?;
-        let moves_blobs = self.destination.store.is_some() || matches!(self.source_blobs, Blobs::Store(_));
+        let moves_blobs =
+            self.destination.store.is_some() || nydus.len() == 1 && matches!(self.source_blobs, Blobs::Store(_));
         if !nydus.is_empty() && plain.is_empty() && changes.is_none() && !is_repaired && !moves_blobs {
             tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
             let Request { origin, work_dir, .. } = self.request;
@@ -169,8 +170,11 @@ impl Conversion<'_> {
         }
         let base = Base::read(origin, bootstrap, *recipe).await?;
         let known = base.dictionary.blobs();
-        let layers = copy::data_layers(self.source_blobs, blobs, known.iter().map(|blob| &blob.info)).await?;
-        copy::data(self.source_blobs, self.destination, &layers, work_dir, self.progress).await?;
+        // One variable names the store of both sides, so a source that lists its blobs has them itself.
+        let source = Blobs::Beside(origin.clone());
+        let source = if blobs.is_empty() { self.source_blobs } else { &source };
+        let layers = copy::data_layers(source, blobs, known.iter().map(|blob| &blob.info)).await?;
+        copy::data(source, self.destination, &layers, work_dir, self.progress).await?;
         let present = known
             .iter()
             .map(|blob| CheckedBlob::present(blob.info.clone(), Arc::new(ChunkTable::new(blob.chunks.clone()))));

@@ -73,7 +73,15 @@ async fn committed_changes_run_on_another_node() -> Result<()> {
     let log = first.commit(short, &name("once"), &["--with-path", "/opaque", "--with-path", "!/tmp"])?;
     ensure!(log.contains("container paused") && log.contains("pushed image verified"), "{log}");
     first.sh("true")?;
-    fixture.check("once", None)?;
+    let config = format!("-config={}", serde_json::json!({"dir": fixture.scratch.dir("store")?}));
+    let paths = ["--with-path", "/opaque", "--with-path", "!/tmp"];
+    first.commit(
+        short,
+        &name("stored"),
+        &[&paths[..], &["--backend-type=localfs", &format!("--backend{config}")]].concat(),
+    )?;
+    let store = ["--target-backend-type=localfs", &format!("--target-backend{config}")];
+    fixture.nydusify("check", "once:nydus", "stored:nydus", &store)?;
 
     let second = Sleeper::start(&two, &name("once"), "second", &[]).await?;
     let random = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
