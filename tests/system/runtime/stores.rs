@@ -7,7 +7,7 @@ use base64::Engine as _;
 use nydus_test_support::stores::bucket::Bucket;
 use nydus_test_support::stores::seaweed::Seaweed;
 use nydus_tests::image::converted::Converted;
-use nydus_tests::image::{self, Layer, rawtar, smoke};
+use nydus_tests::image::{self, Layer, estargz, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::stack::Stack;
 use nydus_tests::process::{bin, nydusify, run};
@@ -83,6 +83,11 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
     let sent = bucket.server.state().sent;
     ensure!(sent > 0 && sent <= size + 16, "the bucket has sent {sent} bytes of {size}");
     fixture.run(&stack, 1).await?;
+    // An eStargz layer is not in the bucket either, and is unpacked.
+    let tars = [smoke::tars()?.swap_remove(0), rawtar::tar(&[rawtar::file("number", "2")])];
+    let layers = tars.iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
+    image::push(&client, "app", "2", &layers, json!({"Env": ["PATH=/bin"]})).await?;
+    fixture.run(&stack, 2).await?;
     ensure!(!stack.log().contains("hidden"), "{}", stack.log());
     Ok(())
 }
