@@ -14,6 +14,7 @@ git archive d2a6b1c | tar -x -C "$released/source"
 cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd --bin nydus-p2p
 export SHOAL_RELEASED=$released/debug/nydusd SHOAL_RELEASED_MIRROR=$released/debug/nydus-p2p
 
+tests/setup.sh viewers
 PATH=$PATH:$(tests/setup.sh s3)
 
 outcome=green

@@ -3,7 +3,7 @@
 #
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients). `setup.sh s3` installs conda-forge's SeaweedFS there instead,
-# unless `weed` is on PATH, and prints the program's directory.
+# unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages.
 set -euo pipefail
 
 if [ "${1:-}" = s3 ]; then
@@ -43,6 +43,7 @@ fi
 packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
   ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
   procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins)
+[ "${1:-}" != viewers ] || packages+=(chromium prometheus)
 
 missing=()
 for package in "${packages[@]}"; do

@@ -206,14 +206,17 @@ impl Parsed<Backend> {
     }
 }
 
-impl<B> Parsed<B> {
-    /// Logs a warning for each ignored key. The store warns about disabled verification.
+impl<B: Clone + Into<Backend>> Parsed<B> {
+    /// Logs a warning for each ignored key, and for unverified certificates. The store warns about unverified chunks.
     pub fn warn(&self) {
         for key in &self.ignored {
             tracing::warn!(key = %key, "unknown configuration key ignored");
         }
         if self.config.cache.compressed {
             tracing::warn!("cache.compressed is ignored: the cache holds plain bytes");
+        }
+        if self.config.backend_table()["skip_verify"] == true {
+            tracing::warn!("the backend's certificates are NOT verified; use ca_cert_files instead of skip_verify");
         }
     }
 }
