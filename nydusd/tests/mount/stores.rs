@@ -93,7 +93,7 @@ fn images_mount_from_every_store() {
         blob.map_or(Response::new(404), |blob| Response::file(request, &Content::of(blob)))
     })
     .unwrap();
-    let plain = json!({"addr": server.url(), "path": "/a"});
+    let plain = json!({"addr": server.url(), "path": "/a", "skip_verify": true});
     for (kind, table) in [("s3", s3.config()), ("oss", oss.config()), ("http-proxy", plain)] {
         let sandbox = Sandbox::new();
         let daemon = start(&sandbox, &[]);
@@ -103,7 +103,11 @@ fn images_mount_from_every_store() {
         assert_eq!(get("/api/v1/metrics/backend?id=/image")["backend_type"], kind);
         let (info, log) = (get("/api/v1/daemon").to_string(), sandbox.log());
         assert!(info.contains("bucket_name") && !info.contains("hidden") && !log.contains("hidden"), "{info} {log}");
-        assert!(!log.contains("WARN"), "{log}");
+        let warnings: Vec<_> = log.lines().filter(|line| line.contains("WARN")).collect();
+        assert!(
+            warnings.iter().map(|it| it.contains("skip_verify")).eq((kind == "http-proxy").then_some(true)),
+            "{log}"
+        );
     }
 }
 
