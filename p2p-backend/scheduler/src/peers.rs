@@ -12,8 +12,8 @@ use crate::view::{Peer, View};
 use health::PeerHealth;
 use unconfirmed::UnconfirmedPeers;
 
-/// Time for a holder's report to reach a new home node.
-const REPORT_LATENCY: Duration = Duration::from_millis(100);
+/// Time for a busy holder to learn of a new home node, and for its report to arrive.
+const REPORT_LATENCY: Duration = Duration::from_millis(2500);
 
 #[derive(Debug)]
 pub(crate) struct Peers {

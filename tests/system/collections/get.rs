@@ -22,15 +22,9 @@ fn second_node_gets_model_from_peers() -> Result<()> {
     let mut two = site.join("")?;
     two.await_members(2).and_then(|()| one.await_members(2))?;
     let second = two.json(&["get", &format!("hf:///Org/paged@{commit}"), "-o", "a/b"])?;
-    // A new node may read a piece from the origin before it has learned its holder.
-    ensure!(first["percent_from_peers"] == 0 && second["percent_from_peers"].as_u64() >= Some(75), "{first} {second}");
+    ensure!(first["percent_from_peers"] == 0 && second["percent_from_peers"] == 100, "{first} {second}");
     ensure_tree(&two.dir.join("a/b"), &files)?;
-    ensure!(
-        site.hub.sent() < sent + 3 * MIB && two.entries("a") == ["b"],
-        "{} bytes, {:?}",
-        site.hub.sent(),
-        two.entries("a")
-    );
+    ensure!(site.hub.sent() == sent && two.entries("a") == ["b"], "{} bytes, {:?}", site.hub.sent(), two.entries("a"));
     ensure!(two.dir.join("a/b/notes/copy").metadata()?.nlink() == 1, "a hard link");
 
     two.run(&["get", "hf://Org/paged@main--BIN", "-o", "bin"])?;

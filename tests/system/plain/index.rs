@@ -74,7 +74,7 @@ async fn second_node_is_lazy_and_proves_index() -> Result<()> {
     }
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
     let size: u64 = layers.iter().map(|layer| layer.gzip.len() as u64).sum();
-    ensure!(site.link.traffic().bytes < size + size / 2, "{:?} for {size}", site.link.traffic());
+    ensure!(site.link.traffic().bytes < size + size / 20, "{:?} for {size}", site.link.traffic());
     Ok(())
 }
 

@@ -209,7 +209,8 @@ impl Scheduler {
         let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
-            return self.plan_read(at, Vec::new());
+            // A late answer is usual on a new node, whose first request to a peer needs a handshake.
+            return if self.peers.awaits_reports(self.cx.now) { None } else { self.plan_read(at, Vec::new()) };
         }
         // A holder may itself wait without success, and the home node knows others.
         let first = self.requests.of(*download.sources().first()?)?;

@@ -39,6 +39,16 @@ fn late_home_causes_no_registry_hedge() {
 }
 
 #[test]
+fn new_home_awaits_late_replicas_until_they_are_silent() {
+    let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
+    scheduler.step(at(START), view(&[other(1), other(2)]));
+    begin_asking(&mut scheduler, &mut (10..200), None, RequestMode::CachedOnly);
+    let commands = until(&mut scheduler, at(START + 450));
+    assert!(reads(&commands).is_empty(), "{commands:?}");
+    assert!(!reads(&until(&mut scheduler, at(START + 1000))).is_empty());
+}
+
+#[test]
 fn any_message_resets_peer_timeout() {
     let (mut scheduler, _, home, _) = asking();
     for now in (START..START + 2500).step_by(400) {
