@@ -25,6 +25,8 @@ use crate::status::{SnapshotError, full_text};
 
 /// How long a caller waits for a scan before it uses the recorded state.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for the start of a loaded image while nothing is recorded, because it fails without the scan.
+const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// The limit of indexes, manifests and configurations that are read for one image.
@@ -172,6 +174,16 @@ impl Repositories {
 
     /// Updates the records, unless containerd is slow: a pull may have just ended.
     pub(crate) async fn refresh(self: &Arc<Self>) {
+        self.refresh_within(SCAN_TIMEOUT).await;
+    }
+
+    /// The same for an image whose labels name no registry.
+    pub(crate) async fn refresh_for_loaded(self: &Arc<Self>) {
+        let is_located = matches!(self.blocking(Meta::containerd).await, Ok(Some(_)));
+        self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT }).await;
+    }
+
+    async fn refresh_within(self: &Arc<Self>, limit: Duration) {
         let this = self.clone();
         let scan = tokio::spawn(async move {
             if let Err(error) = this.scan().await
@@ -183,7 +195,7 @@ impl Repositories {
                 );
             }
         });
-        if tokio::time::timeout(SCAN_TIMEOUT, scan).await.is_err() {
+        if tokio::time::timeout(limit, scan).await.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
     }

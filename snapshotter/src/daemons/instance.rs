@@ -65,7 +65,7 @@ impl Inner {
         let (template, settings) = (self.template.clone(), self.settings.clone());
         let no_reference = sources::lacks_reference(&template, &labels);
         if no_reference {
-            self.repositories.refresh().await;
+            self.repositories.refresh_for_loaded().await;
         }
         let file = self.layout.image_config(&daemon.name, image);
         let meta = self.meta.clone();
