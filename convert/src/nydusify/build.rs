@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use nydus_rafs::blob::write::Form;
 use nydus_rafs::{BlobId, Bootstrap, Tree};
+use nydus_registry::input;
 use nydus_registry::store::Bucket;
 
 use super::base;
@@ -15,6 +16,7 @@ use super::layer::BuildContext;
 use super::progress::Progress;
 use super::store::Store;
 use crate::dictionary::Dictionary;
+use crate::hashing::Hashing;
 use crate::image::compact::{self, Limits};
 use crate::image::create::{self, BlobTarget, BootstrapTarget, PrefetchPolicy, Source};
 use crate::image::open;
@@ -84,6 +86,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
     let blob = named.with_extension("blob");
     let bootstrap = if named.extension().is_some() { named } else { named.with_extension("meta") };
     ensure!(bootstrap != blob, "--name must not end in .blob, which is the blob's extension");
+    set_aside(&blob).with_context(|| format!("keeping {}", blob.display()))?;
     let parent = request.parent.as_deref().map(|parent| compacted(request, parent)).transpose()?;
     // The new bootstrap may replace either file.
     let (below, shared) = (parent.as_deref().map(open).transpose()?, dictionary.as_deref().map(open).transpose()?);
@@ -113,6 +116,20 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
         fs::rename(&blob, output_dir.join(id.as_str())).with_context(|| format!("renaming {}", blob.display()))?;
     }
     Ok((bootstrap, report.blobs))
+}
+
+/// Names the blob of an earlier build after its digest. A parent, a dictionary or any other bootstrap may need it.
+fn set_aside(blob: &Path) -> io::Result<()> {
+    let mut file = match input::open(blob) {
+        Ok((_, 0)) => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => Hashing::new(opened?.0),
+    };
+    io::copy(&mut file, &mut io::sink())?;
+    let kept = blob.with_file_name(file.finish().1.to_string());
+    fs::rename(blob, &kept)?;
+    tracing::info!("the earlier {} is now {}", blob.display(), kept.display());
+    Ok(())
 }
 
 /// Returns the parent's bootstrap, after a compaction if one is requested and due.

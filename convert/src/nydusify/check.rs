@@ -73,8 +73,10 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
     let has_twin = |one| found.iter().any(|other| fetch::is_nydus(other) && platform(other) == platform(one));
     let images: Vec<_> = found.iter().filter(|one| fetch::is_nydus(one) || !has_twin(one)).collect();
     let checked: Vec<_> = images.iter().map(|image| image.descriptor.clone()).collect();
-    copy::name_omissions(index.as_ref(), &checked);
-    let mut verdict = Verdict::Plain;
+    if let Some(omitted) = copy::omissions(index.as_ref(), &checked) {
+        tracing::warn!("not checked in the target's index: {omitted}");
+    }
+    let (mut verdict, mut source_index, mut compared) = (Verdict::Plain, None, Vec::new());
     for image in images {
         let wanted = match &image.descriptor.platform {
             Some(platform) => PlatformFilter::Platforms(vec![platform.clone()]),
@@ -88,6 +90,8 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
                 let source = found.into_iter().min_by_key(fetch::is_nydus).context("the source has no image")?;
                 let dir = request.work_dir.join("source");
                 save_documents(origin, std::slice::from_ref(&source), index.as_ref(), &dir).await?;
+                compared.push(source.descriptor.clone());
+                source_index = index;
                 Some((origin, source))
             }
         };
@@ -96,6 +100,9 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
             (before, Verdict::Plain) => before,
             (_, verdict) => verdict,
         };
+    }
+    if let Some(omitted) = copy::omissions(source_index.as_ref(), &compared) {
+        tracing::warn!("not compared in the source's index: {omitted}");
     }
     Ok(verdict)
 }
@@ -165,7 +172,7 @@ async fn bootstrap(
                 "the bootstrap refers to blob {digest}, and the manifest does not name it; if it is in an object store, add --target-backend-type"
             );
         }
-        blobs.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {blobs}"))?;
+        blobs.size(&digest).await.with_context(|| format!("the bootstrap needs blob {digest}"))?;
     }
     Ok(boot)
 }

@@ -160,12 +160,17 @@ pub(super) async fn attestations(
 
 /// Logs the entries of `index` that are not among `kept`.
 pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
+    if let Some(omitted) = omissions(index, kept) {
+        tracing::warn!("left out of the source's index: {omitted}");
+    }
+}
+
+/// Describes those entries, if there are any.
+pub(super) fn omissions(index: Option<&Index>, kept: &[Descriptor]) -> Option<String> {
     let entries = index.iter().flat_map(|index| &index.manifests);
     let omitted: Vec<_> =
         entries.filter(|entry| kept.iter().all(|kept| kept.digest != entry.digest)).map(describe).collect();
-    if !omitted.is_empty() {
-        tracing::warn!("left out of the source's index: {}", omitted.join(", "));
-    }
+    (!omitted.is_empty()).then(|| omitted.join(", "))
 }
 
 /// Logs the signatures and other artifacts that refer to the source, which are no part of it.

@@ -36,7 +36,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
     out: WriteCache<F>,
 ) -> Result<u64, WriteError> {
     if blobs.len() > MAX_BLOBS {
-        return Err(WriteError::TooMany("blobs"));
+        return Err(WriteError::TooMany("blobs for RAFS v6, which holds 254: use fewer layers, or v5"));
     }
     let bits = if options.tarfs { TARFS_BITS } else { PAGE_BITS };
     let placements = Placements::assign(tree, 1 << bits, options.chunk_size)?;

@@ -80,6 +80,9 @@ pub(crate) async fn run(flags: &Build, progress: &Progress) -> anyhow::Result<()
             .context("--compact-config-file")?,
         push: flags.backend_push.then(|| buckets(&flags.backend)).transpose()?,
     };
+    if !flags.backend_push && flags.backend.settings()?.is_some() {
+        tracing::warn!("nothing is uploaded without --backend-push");
+    }
     let built = build::build(&request, progress).await;
     let bootstrap = built.with_context(|| format!("building an image of {}", flags.source_dir.display()))?;
     tracing::info!(bootstrap, "built");
@@ -95,6 +98,7 @@ fn buckets(flags: &Backend) -> anyhow::Result<(Bucket, Bucket)> {
         if let Some(prefix) = settings.remove(prefix) {
             settings.insert("object_prefix".into(), prefix);
         }
+        settings.retain(|key, _| key != "meta_prefix" && key != "blob_prefix");
         Bucket::parse(flags.kind.as_deref().unwrap_or("oss"), &Value::Object(settings).to_string())
     };
     Ok((below("meta_prefix")?, below("blob_prefix")?))

@@ -152,12 +152,18 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     }
 }
 
-/// Returns a future that completes at SIGINT or SIGTERM, which no longer end the process.
+/// Returns a future that completes at SIGINT, SIGTERM or SIGHUP, which no longer end the process.
 fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
+    // Under nohup it must stay ignored. It is the lowest bit of that mask.
+    let status = std::fs::read_to_string("/proc/self/status").context("reading /proc/self/status")?;
+    let ignored = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let hangup = ignored.is_none_or(|mask| mask & 1 == 0).then(|| signal(SignalKind::hangup()));
+    let mut hangup = hangup.transpose().context("catching SIGHUP")?;
     Ok(async move {
         tokio::select! {
+            Some(()) = async { hangup.as_mut()?.recv().await } => {}
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }

@@ -105,15 +105,19 @@ fn open(at: &Path, flags: i32) -> io::Result<File> {
 impl<W: Write> Walk<'_, W> {
     /// Writes the parents of `path`, and everything at and below it.
     fn whole(&mut self, root: &Path, path: &Path) -> anyhow::Result<()> {
-        let (mut dir, mut walked) = (File::open(root).context("opening the container's root")?, PathBuf::from("/"));
+        let (mut dir, mut walked) = (
+            File::open(root).context("opening the container's root, which needs the PID namespace of containerd")?,
+            PathBuf::from("/"),
+        );
         for name in path.iter().skip(1) {
             walked.push(name);
             let at = path_of(&dir).join(name);
             let metadata = fs::symlink_metadata(&at).with_context(|| format!("reading {}", walked.display()))?;
+            ensure!(!metadata.is_symlink(), "{} is a symbolic link; name what it points to", walked.display());
             if walked == path {
                 return self.tree(&at, path, true);
             }
-            ensure!(metadata.is_dir(), "{} is not a directory; name the path without symbolic links", walked.display());
+            ensure!(metadata.is_dir(), "{} is not a directory", walked.display());
             self.entry(&at, &walked, &metadata)?;
             dir = open(&at, libc::O_DIRECTORY).with_context(|| format!("opening {}", walked.display()))?;
         }
@@ -263,8 +267,10 @@ mod tests {
         let dir = directories(&["upper", "root/data", "host/secret"]);
         symlink(dir.path().join("host"), dir.path().join("root/data/link")).unwrap();
         assert_eq!(names(dir.path(), &["/data", "/data/link"]).unwrap(), ["data", "data/.wh..wh..opq", "data/link"]);
-        let error = names(dir.path(), &["/data/link/secret"]).unwrap_err();
-        assert!(format!("{error:#}").contains("/data/link is not a directory"), "{error:#}");
+        for path in ["/data/link/secret", "/data/link"] {
+            let error = names(dir.path(), &[path]).unwrap_err();
+            assert!(format!("{error:#}").contains("/data/link is a symbolic link"), "{error:#}");
+        }
     }
 
     #[test]

@@ -17,8 +17,8 @@ use crate::config::Backend;
 use crate::registry::{Client, ClientOptions, RegistryError};
 use crate::{input, text};
 
-/// The default of `retry_limit`; the waits add up to 12.6 s.
-const RETRIES: u64 = 6;
+/// The default of `retry_limit`; the waits add up to 43 s, which outlasts the restart of a server.
+const RETRIES: u64 = 9;
 /// The first and the longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// The bytes of one request of [`Bucket::pieces`].
@@ -102,7 +102,12 @@ impl Bucket {
         if !table.is_object() {
             return Err(invalid("is not a JSON object".to_owned()));
         }
-        Self::open(Backend::from_parts(kind, table).map_err(|error| StoreError::Config(error.to_string()))?)
+        let backend =
+            Backend::from_parts(kind, table.clone()).map_err(|error| StoreError::Config(error.to_string()))?;
+        for key in backend.unknown_keys(&table) {
+            tracing::warn!(?key, "unknown key of the backend's configuration ignored");
+        }
+        Self::open(backend)
     }
 
     /// Checks the settings; opens no connection. `mirrors` and `proxy` are for routes, and not used here.

@@ -135,6 +135,9 @@ async fn attestations_are_kept_or_named() -> Result<()> {
     let merged = fixture.document("merged", "1").await?;
     ensure!(merged["manifests"][2]["digest"] == attestations[0].as_str(), "the merged index is {merged}");
     ensure!(log.contains(&attestations[1]) && !log.contains(&attestations[0]), "{log}");
+
+    let log = fixture.nydusify("check", "app:attested", "one:1", &[])?;
+    ensure!(log.contains("not compared in the source's") && log.contains(&images[1]), "{log}");
     Ok(())
 }
 

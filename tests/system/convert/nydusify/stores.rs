@@ -137,6 +137,21 @@ fn directories_are_built_pushed_and_unpacked() -> Result<()> {
     for name in ["local.meta", "local.blob", "output.json"] {
         ensure!(at(".nydus-build-output").join(name).is_file(), "{name} is missing");
     }
+    // Each of these replaces the blob of an earlier build.
+    for (line, bootstrap, text) in [
+        ("two --name local --parent-bootstrap .nydus-build-output/local.meta", "local.meta", "keptnew"),
+        ("three --name v1.0", "v1.0", ""),
+        ("one --name v1.1", "v1.0", "last"),
+        ("one --name v1.1 --chunk-dict bootstrap=.nydus-build-output/v1.1", "v1.1", "gonekept"),
+    ] {
+        run_in("nydusify", &format!("build --source-dir {line}"), &[])?;
+        if !text.is_empty() {
+            let unpack =
+                format!("unpack -B .nydus-build-output/{bootstrap} --blob-dir .nydus-build-output --output all.tar");
+            run_in("nydus-image", &unpack, &[])?;
+            ensure!(run(Command::new("tar").arg("-xOf").arg(at("all.tar")))? == text, "{line}");
+        }
+    }
     fails_with(run_in("nydusify", "build --source-dir . --name x", &[]), &["inside the source directory"])?;
     fails_with(run_in("nydusify", "build --source-dir one --name x --backend-push", &[]), &["--backend-config"])?;
 
@@ -150,7 +165,14 @@ fn directories_are_built_pushed_and_unpacked() -> Result<()> {
         run(Command::new("tar").arg("-xOf").arg(at("all.tar")))
     };
     fs::write(at("limits"), r#"{"LayersToCompact": "2", "min_used_ratio": 1}"#)?;
-    run_in("nydusify", "pack --target-dir one -o first --meta app", &push)?;
+    let log = run_in("nydusify", "pack --target-dir one -o first --meta app", &push)?;
+    ensure!(!log.contains("WARN"), "{log}");
+    config["prefix"] = "typo/".into();
+    let typo = [format!("--backend-config={config}")];
+    for (flag, warning) in [("--backend-push", "unknown key"), ("-o unpushed", "without --backend-push")] {
+        let log = run_in("nydusify", &format!("pack --source-dir one --name typo {flag}"), &typo)?;
+        ensure!(log.contains(warning), "{log}");
+    }
     run_in("nydusify", "pack --source-dir two -o second --name app --parent-bootstrap first/app.meta", &push)?;
     let line = "pack --source-dir three -o third --name app --parent-bootstrap second/app.meta";
     run_in("nydusify", &format!("{line} --compact --compact-config-file limits"), &push)?;
