@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
 use nydus_test_support::stores::bucket::Bucket;
 use nydus_tests::image::Layer;
 use nydus_tests::image::rawtar::{dir, file};
@@ -83,7 +84,10 @@ async fn images_go_into_stores_and_back() -> Result<()> {
         let mut mounted = Process::start("nydusify", mount, &fixture.scratch.path().join("mount.log"))?;
         mounted.wait_until(READY_TIMEOUT, || at.join("d/b").exists())?;
         ensure!(fs::read(at.join("d/b"))? == b"b", "{kind}: the mounted file differs");
+        // A lost terminal is a stop like any other. Under nohup it would be none.
+        kill(mounted.pid(), Signal::SIGHUP)?;
         mounted.stop(Duration::from_secs(20))?;
+        ensure!(!fixture.scratch.path().join("mount").exists(), "{kind}: the mount was not cleaned up");
     }
     Ok(())
 }
