@@ -175,6 +175,11 @@ impl Scheduler {
         !self.peers.is_empty()
     }
 
+    /// Whether pieces are being fetched for a reader of this node that is no prefetch.
+    pub fn has_demand(&self) -> bool {
+        self.requests.in_use(&self.reads, Urgency::Demand) > 0
+    }
+
     /// Counts the pieces that registries have begun to send to this node, by the cause of the read.
     pub fn registry_pieces(&self) -> impl Iterator<Item = (ReadCause, u64)> {
         self.registry_pieces.iter().map(|(cause, count)| (*cause, *count))

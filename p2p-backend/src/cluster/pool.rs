@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::server::{DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, PREHEAT, REPORT, SUMMARY};
+use super::server::{DEMAND, DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, PREHEAT, REPORT, SUMMARY};
 
-/// Connections per peer for piece requests, each occupied until its response ends. Reports and documents have four more.
+/// Connections per peer for piece requests, each occupied until its response ends. All other requests have eight more.
 const MAX_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -59,6 +59,8 @@ struct Slot {
     documents: Arc<Semaphore>,
     /// These wait for downloads.
     preheats: Arc<Semaphore>,
+    /// These wait for a change.
+    demands: Arc<Semaphore>,
 }
 
 impl Default for Slot {
@@ -70,6 +72,7 @@ impl Default for Slot {
             offers: Arc::new(Semaphore::new(1)),
             documents: Arc::new(Semaphore::new(2)),
             preheats: Arc::new(Semaphore::new(3)),
+            demands: Arc::new(Semaphore::new(1)),
         }
     }
 }
@@ -184,6 +187,7 @@ impl Pool {
             DocumentRequest::Get => DOCUMENT,
             DocumentRequest::Keep => KEEP,
             DocumentRequest::Preheat => PREHEAT,
+            DocumentRequest::Demand => DEMAND,
             DocumentRequest::Summary => SUMMARY,
         };
         self.send(peer, address, request(address, path, body), &|| ()).await
@@ -205,6 +209,7 @@ impl Pool {
                 OFFER => slot.offers.clone(),
                 DOCUMENT | KEEP | SUMMARY => slot.documents.clone(),
                 PREHEAT => slot.preheats.clone(),
+                DEMAND => slot.demands.clone(),
                 _ => slot.reports.clone(),
             }
         };

@@ -68,6 +68,7 @@ pub(super) const OFFER: &str = "/swarm/1/offer";
 pub(super) const DOCUMENT: &str = "/swarm/1/document";
 pub(super) const KEEP: &str = "/swarm/1/keep";
 pub(super) const PREHEAT: &str = "/swarm/1/preheat";
+pub(super) const DEMAND: &str = "/swarm/1/demand";
 pub(super) const SUMMARY: &str = "/swarm/1/summary";
 /// Timeout for the connection to a gossip port: allows for two lost SYNs.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -91,6 +92,8 @@ pub enum DocumentRequest {
     Keep,
     /// The receiver is to fetch the pieces that one lists.
     Preheat,
+    /// One byte each way: whether the receiver's readers wait for pieces. It answers when that changes.
+    Demand,
     /// The sender wants the receiver's account of itself.
     Summary,
 }
@@ -295,11 +298,12 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
-            OFFER | DOCUMENT | KEEP | PREHEAT | SUMMARY => {
+            OFFER | DOCUMENT | KEEP | PREHEAT | DEMAND | SUMMARY => {
                 let request = match path.as_str() {
                     OFFER => DocumentRequest::Offer,
                     KEEP => DocumentRequest::Keep,
                     PREHEAT => DocumentRequest::Preheat,
+                    DEMAND => DocumentRequest::Demand,
                     SUMMARY => DocumentRequest::Summary,
                     _ => DocumentRequest::Get,
                 };

@@ -3,11 +3,13 @@
 //! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
 //! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
 
+mod pause;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
 use nydus_scheduler::grid::PIECE;
@@ -24,6 +26,7 @@ use crate::origin::Origin;
 use crate::status::host_name;
 use crate::transfer::local::Unanswered;
 use crate::transfer::preheat::{Answer, MAX_BYTES, MAX_PARTS, Order, Part};
+use pause::Pause;
 
 /// Orders that a node has at once: one would leave its link idle between them.
 const IN_FLIGHT: usize = 2;
@@ -47,6 +50,7 @@ struct Run<'r> {
     /// The number of orders that this node has carried out; none after its failure.
     read: watch::Sender<Option<usize>>,
     report: &'r Shown,
+    pause: Pause,
 }
 
 /// An empty order, which finds the nodes that cannot take part; then the pieces; then the confirmations.
@@ -112,10 +116,15 @@ impl Collections {
         let nodes = vec![NodeReport { name: host_name(), address, counts, done: 0, state: State::Running }];
         *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
 
-        let run = Run { collections: self, orders: orders(&listing), read: watch::Sender::new(Some(0)), report };
+        let (read, pause) = (watch::Sender::new(Some(0)), Pause::default());
+        let run = Run { collections: self, orders: orders(&listing), read, report, pause };
         let (places, others) = (others.len().min(wanted - usize::from(counts)), Mutex::new(others));
-        let (read, _) =
-            tokio::join!(run.read(&listing, &caller), join_all((0..places).map(|_| run.fill_place(&others))));
+        let followers = join_all((0..places).map(|_| run.fill_place(&others)));
+        let (read, _) = tokio::select! {
+            done = join(run.read(&listing, &caller), followers) => done,
+            never = run.pause.control() => match never {},
+            never = run.pause.watch(|known| self.driver.watch_demand(known)) => match never {},
+        };
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
         let mut report = lock(report).clone();
         if listing.shape == (Shape::Layers { bootstrap: None }) {
@@ -151,8 +160,13 @@ impl Run<'_> {
         let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
         let mut state = State::Complete;
         for phase in [0..1, 1..confirmations, confirmations..all] {
-            let orders =
-                futures::stream::iter(phase).map(|at| async move { persist(|| attempt(at)).await.map(|()| at) });
+            let carry_out = |at: usize| async move {
+                let work = || persist(move || attempt(at));
+                // After a pause the hash of a confirmation would start over.
+                let can_pause = (1..confirmations).contains(&at);
+                if can_pause { self.pause.around(work).await } else { work().await }.map(|()| at)
+            };
+            let orders = futures::stream::iter(phase).map(carry_out);
             let note = |at: usize| {
                 lock(self.report).nodes[node].done += self.orders[at].bytes();
                 done(at + 1);
@@ -225,8 +239,19 @@ impl Run<'_> {
             tokio::select! {
                 state = self.follow(node, |at| self.send(node, &member, at), drop) => if state == State::Complete { return },
                 _ = has_failed => return,
+                never = self.pause.watch(|known| self.watch_demand(&member, known)) => match never {},
             }
         }
+    }
+
+    /// A member that does not answer has none; its orders report why.
+    async fn watch_demand(&self, member: &Member, known: bool) -> bool {
+        let request = vec![u8::from(known)].into();
+        let answer = self.collections.driver.ask_member(member, DocumentRequest::Demand, request, 1).await;
+        if answer.is_err() {
+            tokio::time::sleep(TRIES.1).await;
+        }
+        answer.is_ok_and(|answer| *answer == [1])
     }
 
     async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {

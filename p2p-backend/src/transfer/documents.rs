@@ -162,6 +162,7 @@ impl Driver {
             DocumentRequest::Keep => return self.keeper.get()?.upgrade()?.asked(body).await,
             DocumentRequest::Summary => return self.reporter.get()?.upgrade()?.asked(body).await,
             DocumentRequest::Preheat => return Box::pin(self.answer_order(from, &body)).await,
+            DocumentRequest::Demand => return Some(vec![u8::from(self.watch_demand(*body == [1]).await)].into()),
             DocumentRequest::Get | DocumentRequest::Offer => {}
         }
         // An offer begins with its key.

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -25,6 +26,10 @@ pub(crate) const MAX_PARTS: usize = 64;
 pub(crate) const MAX_BYTES: u64 = 8 * PIECE;
 /// Parts that are fetched at once.
 const CONCURRENCY: usize = 8;
+/// How often a watch looks at the demand, how long that must be absent to have ended, and when a watch ends without a change.
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+const QUIET: Duration = Duration::from_millis(300);
+const WATCH_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -82,6 +87,22 @@ impl Driver {
             None => Err("it does not understand the request; check that both run the same release".into()),
         };
         serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
+    }
+
+    /// Returns whether readers of this node are waiting for pieces, once that is no longer `known`.
+    pub(crate) async fn watch_demand(&self, known: bool) -> bool {
+        let (begin, mut seen) = (Instant::now(), Instant::now());
+        while begin.elapsed() < WATCH_TIME {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let has_demand = self.state().scheduler.has_demand();
+            match (has_demand, known) {
+                (true, true) => seen = Instant::now(),
+                (true, false) => return true,
+                (false, true) if seen.elapsed() >= QUIET => return false,
+                (false, _) => {}
+            }
+        }
+        known
     }
 
     /// The size stays the member's claim until the origin or the blob's hash confirms it.
