@@ -408,6 +408,8 @@ scene_plain() {
 scene_preheat() {
   local name=warm$RANDOM tag
   app $name:1 32; app $name:2 16
+  # Mirrors that have not yet found each other would each read the registry.
+  chart
   chart --set "preheat.everyNode[0]=$registry/$name:1,preheat.jobs[0].name=$registry/$name:2,metrics.dashboard=true"
   kubectl -n shoal rollout status daemonset/shoal-preheat --timeout=300s
   kubectl -n shoal wait --for=condition=complete --timeout=300s job -l app.kubernetes.io/component=preheat-job
