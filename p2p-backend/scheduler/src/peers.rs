@@ -12,8 +12,8 @@ use crate::view::{Peer, View};
 use health::PeerHealth;
 use unconfirmed::UnconfirmedPeers;
 
-/// Time for a busy holder to learn of a new home node, and for its report to arrive.
-const REPORT_LATENCY: Duration = Duration::from_millis(2500);
+/// Time for a holder's report to reach a new home node.
+const REPORT_LATENCY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct Peers {
@@ -71,8 +71,8 @@ impl Peers {
         cx.now.since(self.present_since) < cx.config.newcomer
     }
 
-    pub(crate) fn awaits_reports(&self, now: Time) -> bool {
-        now < self.reports_due
+    pub(crate) fn awaits_reports(&self, cx: &Context) -> bool {
+        cx.now < self.reports_due + cx.timing.message_slack(cx.now)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -104,7 +104,7 @@ impl Scheduler {
             Plan::Read(origin, credential, candidates) => {
                 candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
                 // A new home node waits for their answers: a registry that is nearer than they are would always win.
-                if candidates.is_empty() || hedges || !self.peers.awaits_reports(self.cx.now) {
+                if candidates.is_empty() || hedges || !self.peers.awaits_reports(&self.cx) {
                     self.read(at, origin, credential);
                 }
             }
@@ -210,7 +210,7 @@ impl Scheduler {
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
             // A late answer is usual on a new node, whose first request to a peer needs a handshake.
-            return if self.peers.awaits_reports(self.cx.now) { None } else { self.plan_read(at, Vec::new()) };
+            return if self.peers.awaits_reports(&self.cx) { None } else { self.plan_read(at, Vec::new()) };
         }
         // A holder may itself wait without success, and the home node knows others.
         let first = self.requests.of(*download.sources().first()?)?;
