@@ -274,7 +274,7 @@ impl Http {
     /// Returns the body of a response, with the stall timeout.
     pub fn body(&self, response: Response) -> Body {
         let lane = response.extensions().get::<Lane>().cloned();
-        Body { host: authority(response.url()), stall: self.timeouts().stall, response, lane }
+        Body { host: authority(response.url()), stall: self.timeouts().stall, response, lane, peeked: Vec::new() }
     }
 
     fn failure(&self, url: &Url, kind: Kind, error: &reqwest::Error) -> HttpError {

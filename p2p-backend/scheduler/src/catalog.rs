@@ -56,9 +56,17 @@ pub(crate) struct RegistryRecord {
     pub(crate) unranged_until: Time,
     /// It sends all of the blob to this node, so any range is available without another transfer.
     pub(crate) spooled_until: Time,
-    /// Where this node read it without a credential, and until when that holds.
-    pub(crate) public: Option<(Origin, Time)>,
+    pub(crate) public: Option<PublicGrant>,
     pub(crate) states_no_size: bool,
+}
+
+/// This node has read a blob without a credential.
+#[derive(Debug)]
+pub(crate) struct PublicGrant {
+    pub(crate) origin: Origin,
+    pub(crate) until: Time,
+    /// If the blob turns out to have another size, the answer was about something else.
+    pub(crate) size: Option<u64>,
 }
 
 impl Catalog {

@@ -20,6 +20,9 @@ pub const MAX_ORIGIN: usize = 512;
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
 pub const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
 
+/// Ends a [`Frame::Public`] that rests on the registry's final answer.
+const FINAL_ANSWER: u8 = 1;
+
 /// Why a message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
@@ -228,6 +231,14 @@ impl Message for PieceRequest {
     }
 }
 
+impl Frame {
+    /// Whether a [`Frame::Public`] that was decoded from `message` rests on the registry's final answer. Nodes that omit
+    /// that field take a redirect for consent.
+    pub fn is_final_in(&self, message: &[u8]) -> bool {
+        message.starts_with(&self.encode())
+    }
+}
+
 impl Message for Frame {
     fn put(&self, to: &mut Vec<u8>) {
         let mut simple = |kind, mask: &Mask| to.extend([kind, mask.bits()]);
@@ -266,6 +277,7 @@ impl Message for Frame {
                 simple(7, &Mask::NONE);
                 to.extend(size.to_le_bytes());
                 to.extend(lasts.to_le_bytes());
+                to.push(FINAL_ANSWER);
             }
         }
     }

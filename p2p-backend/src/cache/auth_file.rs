@@ -17,7 +17,9 @@ use std::time::{Duration, SystemTime};
 use nydus_registry::{input, private};
 use nydus_scheduler::SavedGrant;
 
-const MAGIC: &[u8; 8] = b"shoalrt1";
+const MAGIC: &[u8; 8] = b"shoalrt2";
+/// The same layout. Its grants may rest on a redirect, so only its key is taken, under which private documents are stored.
+const MAGIC_1: &[u8; 8] = b"shoalrt1";
 const HEAD: usize = 8 + 32 + 8;
 const ENTRY: usize = 32 + 8 + 4;
 const SUM: usize = 32;
@@ -75,6 +77,9 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> 
     let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM)?)?;
     if blake3::hash(body).as_bytes() != sum {
         return None;
+    }
+    if let Some(rest) = body.strip_prefix(MAGIC_1) {
+        return Some((*rest.first_chunk()?, Vec::new()));
     }
     let rest = body.strip_prefix(MAGIC)?;
     let (secret, rest) = rest.split_first_chunk::<32>()?;

@@ -72,6 +72,15 @@ impl Collections {
         }
     }
 
+    /// Succeeds if the caller may read all files of a listing.
+    pub(super) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
+        let admit = |file: File| async move {
+            self.admit(&file, caller).await.map(drop).map_err(|error| error.about(format_args!("{:?}", file.path)))
+        };
+        let files: Vec<File> = listing.distinct().cloned().collect();
+        futures::stream::iter(files).map(admit).buffer_unordered(CONCURRENCY).try_collect().await
+    }
+
     /// Succeeds if the origin itself has just accepted the caller for a file.
     pub(super) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
         let context = self.admit(file, caller).await?;

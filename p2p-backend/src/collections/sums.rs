@@ -79,6 +79,10 @@ impl Collections {
                 listing.address
             )));
         }
+        // A manifest can name any blob, and the sums of a blob open it in nydusd's cache.
+        if let Address::Artifact { .. } = listing.address {
+            Box::pin(self.admit_all(listing, caller)).await?;
+        }
         let image = match self.known_sums(listing).await {
             Some(sums) => self.build(listing, sums).await?,
             None => match self.image_of_peers(listing, caller, wanted).await {

@@ -59,8 +59,9 @@ impl Proxy {
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
         let kept = lock(&self.manifests).get(&content.context.digest());
-        if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
-            self.admit(content, None).await?;
+        if let Some(manifest) = kept.filter(|_| !content.context.no_peer)
+            && self.admit(content, None).await?.0 == manifest.body.len() as u64
+        {
             return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
         }
         let accept = accepted(headers);
@@ -247,7 +248,9 @@ impl Proxy {
         let call = Call { method: Method::HEAD, ..call.clone() };
         let upstream = &self.driver.upstreams;
         for via in upstream.mirrors(true) {
-            if let Ok(answer) = upstream.send(via, &call).await {
+            if let Ok(answer) = upstream.send(via, &call).await
+                && !is_page(&answer.headers)
+            {
                 return Ok(Some(answer.headers));
             }
         }

@@ -124,6 +124,9 @@ impl Proxy {
         self.probe(access.clone(), false, async move {
             let answer = proxy.driver.upstreams.head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
+                if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
+                    return Anonymous::Refused;
+                }
                 // The size of a blob may be a peer's claim.
                 let size = Some(size).filter(|_| context.manifest_types.is_some() || length(headers) == Some(size));
                 proxy.driver.auth_cache(|cache, now| cache.grant(&access, size, now));

@@ -27,9 +27,9 @@ const RECHECK: Duration = Duration::from_secs(86_400);
 const OFFLINE: Duration = Duration::from_secs(30 * 86_400);
 const MEDIA_TYPE: &str = "content-type";
 
-/// `reference` is a tag, or a digest with its `sha256:`.
+/// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never read.
 fn key_of(origin: &str, reference: &str) -> Digest {
-    Digest(blake3::derive_key("shoal documents: public content", format!("{origin} {reference}").as_bytes()))
+    Digest(blake3::derive_key("shoal documents: public content, version 2", format!("{origin} {reference}").as_bytes()))
 }
 
 /// A tag, manifest or blob that containerd has.

@@ -139,6 +139,7 @@ impl Source {
         };
         let (begun, Object(digest)) = (Instant::now(), access.object);
         self.driver.wake(digest).await;
+        self.driver.agreed_size(access.object, size, &self.client.label())?;
         let pin = self.driver.store.pin(digest, size);
         let pin =
             pin.ok_or_else(|| self.client.invalid("states another size for a file that is being read; try again"))?;

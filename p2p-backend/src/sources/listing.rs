@@ -59,6 +59,7 @@ impl Source {
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
         self.driver.wake(access.object.0).await;
+        self.driver.agreed_size(access.object, size, &self.client.label())?;
         self.driver.admit(&access, size);
         self.note_name(locator, access.object, size, access.caller.is_none());
         let (key, credential) = (self.keys.key(&access), file.credential);

@@ -128,7 +128,7 @@ mod tests {
     fn names_of_one_node_apply_to_all() {
         const MIB: u64 = 1 << 20;
         let image = json!({"key": 1, "text": "r/app:1", "rank": "Full", "blobs": {"1": 4 * MIB, "2": 2 * MIB}});
-        let repository = json!({"key": 2, "text": "r/app", "is_public": true, "blobs": {"1": 4 * MIB, "3": 3 * MIB}});
+        let repository = json!({"key": 2, "text": "r/app", "is_open": true, "blobs": {"1": 4 * MIB, "3": 3 * MIB}});
         let all = [
             json!({"names": [image], "held": {"1": 4 * MIB, "2": 2 * MIB}, "traffic": {"served": 9, "origin": 6}}),
             json!({"names": [repository], "held": {"1": MIB, "3": MIB, "4": MIB}, "traffic": {"served": 5},

@@ -46,6 +46,8 @@ pub(super) struct Name {
     pub(super) key: Key,
     pub(super) text: String,
     pub(super) rank: Rank,
+    /// A mark that is stored or sent as `is_public` may rest on a redirect, and is not read.
+    #[serde(rename = "is_open")]
     pub(super) is_public: bool,
     /// With their sizes.
     pub(super) blobs: BTreeMap<Key, u64>,

@@ -1,6 +1,6 @@
 //! Asks the registry whether a caller may read a blob, while its first pieces are already being fetched.
 //!
-//! If this node reads the registry with the caller's token, that answer is the check; otherwise it is a HEAD. Pieces that come from peers before
+//! If this node reads the registry with the caller's token, that answer is the check; otherwise it is a probe. Pieces that come from peers before
 //! the size of the blob is known wait in memory, a group at most.
 
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nydus_scheduler::grid::{GROUP, MAX_PIECES, PIECE};
 use nydus_scheduler::port::{ReaderId, Verdict};
-use nydus_scheduler::{Access, AuthCache, Event, MAX_READ_PIECES, Object, Time};
+use nydus_scheduler::{Access, AuthCache, Authorization, Event, MAX_READ_PIECES, Object, Time};
 use tokio::sync::oneshot;
 
 use super::context::{ENDLESS, FetchContext};
@@ -84,6 +84,18 @@ impl Driver {
         self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
     }
 
+    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something else.
+    ///
+    /// An unproved copy may itself have the wrong size. The store drops it, so none of its bytes reaches the caller.
+    pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
+        if self.store.held(&object.0).is_some_and(|pin| pin.proved() && pin.size() != size) {
+            let reason =
+                format!("size mismatch: the content does not have {size} bytes; is a login page or proxy in between?");
+            return Err(UpstreamError::Invalid { by: by.into(), reason });
+        }
+        Ok(size)
+    }
+
     /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight by then.
     pub(crate) async fn authorize(
         self: &Arc<Self>,
@@ -120,6 +132,11 @@ impl Driver {
         // Only the registry can say that a range is beyond the end.
         let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
         let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else { return Ok(None) };
+        // The known size may be from the answer to another caller.
+        let grant = state.scheduler.auth_cache().lookup(&context.access, self.now());
+        if matches!(grant, Authorization::Fresh(Some(granted)) if granted != size) {
+            return Ok(None);
+        }
         let Some(pin) = self.store.pin(object.0, size) else { return Ok(Some((size, Held::new()))) };
         for (piece, arrived) in state.take_early(object) {
             self.keep_arrived(&mut state, &pin, piece, arrived);
@@ -191,7 +208,7 @@ impl Driver {
         }
     }
 
-    /// Sends HEAD, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
+    /// Asks the upstreams, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
     async fn probe(&self, context: &FetchContext, asks_peers: bool) -> Result<u64, Arc<UpstreamError>> {
         let (access, object) = (context.access.clone(), context.access.object);
         let cached = self.store.held(&object.0).map(|pin| pin.size());
@@ -206,7 +223,8 @@ impl Driver {
             }
             probed = self.upstreams.probe(&Call { takes_all: true, ..call }, context.no_peer).await;
         }
-        let probed = probed.and_then(|size| supported(size, context.registry())).map_err(Arc::new);
+        let probed = probed.and_then(|size| supported(size, context.registry()));
+        let probed = probed.and_then(|size| self.agreed_size(object, size, context.registry())).map_err(Arc::new);
         let mut state = self.state();
         let verdict = match &probed {
             Ok(size) => {

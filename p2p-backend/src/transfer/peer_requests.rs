@@ -45,6 +45,8 @@ pub(super) struct Arrived {
     pub(super) bytes: Bytes,
     pub(super) sum: Sum,
     pub(super) signed: SignedAttestation,
+    /// The size of the blob, if the peer has stated one.
+    pub(super) blob_size: Option<u64>,
 }
 
 impl PeerRequest {
@@ -76,6 +78,8 @@ struct Receiver {
     outgoing: OutgoingId,
     object: Object,
     size: Option<u64>,
+    /// See [`Arrived::blob_size`].
+    size_at_peer: Option<u64>,
     coming: Option<PartialPiece>,
 }
 
@@ -94,8 +98,14 @@ impl Driver {
         };
         tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
         let own = self.clone();
-        let mut receiver =
-            Receiver { driver: self.clone(), outgoing, object: request.object, size: request.size, coming: None };
+        let mut receiver = Receiver {
+            driver: self.clone(),
+            outgoing,
+            object: request.object,
+            size: request.size,
+            size_at_peer: None,
+            coming: None,
+        };
         let task = self.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
@@ -200,6 +210,12 @@ impl Receiver {
                 self.arrive(None);
                 let Ok(frame) = Frame::decode(&message) else { return false };
                 tracing::trace!(outgoing = ?self.outgoing, ?frame, "frame received");
+                match &frame {
+                    Frame::Map(map) => self.size_at_peer = map.size.map(|size| size.bytes).or(self.size_at_peer),
+                    // This node then asks the registry itself.
+                    Frame::Public { .. } if !frame.is_final_in(&message) => return true,
+                    _ => {}
+                }
                 self.driver.feed(Event::Framed { outgoing: self.outgoing, frame });
             }
             Record::Piece { piece, offset, length } => {
@@ -258,7 +274,7 @@ impl Receiver {
         let mut state = self.driver.state();
         if let Some((peer_requests, signed)) = state.peer_requests.get_mut(&outgoing).zip(signed) {
             let from = peer_requests.to;
-            peer_requests.arrived.insert(piece, Arrived { from, bytes, sum, signed });
+            peer_requests.arrived.insert(piece, Arrived { from, bytes, sum, signed, blob_size: self.size_at_peer });
         }
         self.driver.feed_all(&mut state, [Event::Arrived { outgoing, piece, sum, attestation }]);
     }

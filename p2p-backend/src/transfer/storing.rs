@@ -68,7 +68,9 @@ impl Driver {
             pin.blob().claim(number..number + 1, &FetchGroup::new([0; 32], false)).0.pop()
         });
         let Some(claim) = claim else { return state.events.push_back(Event::Lost { object, piece }) };
-        if !claim.inflight().complete(&arrived.bytes, arrived.sum) {
+        // What the registry has granted with another size is not the blob that the peer holds.
+        let is_other = arrived.blob_size.is_some_and(|size| size != pin.size());
+        if is_other || !claim.inflight().complete(&arrived.bytes, arrived.sum) {
             return state.events.push_back(Event::Corrupt { object, pieces: (piece..piece + 1).into() });
         }
         self.attestations.note(&object.0, piece, arrived.signed);

@@ -6,6 +6,7 @@
 //! never contacted, and requests to mirrors list the hops so far.
 
 mod answer;
+mod consent;
 mod error;
 mod link;
 mod probe;
@@ -20,10 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::StatusCode;
 use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
 use http::{HeaderName, HeaderValue, Method};
 use nydus_rafs::Digest;
 use nydus_registry::input;
+use nydus_registry::registry::head::no_blob;
 use nydus_scheduler::port::Upstream;
 
 use crate::cache::store::Store;
@@ -81,6 +84,8 @@ pub(crate) struct Call<'a> {
     pub(crate) authorizes: bool,
     /// A mirror must ask its own upstream, whatever it has cached.
     pub(crate) confirms: bool,
+    /// Without `authorization`, the mirror answers the registry's challenge itself.
+    pub(crate) as_mirror: bool,
     /// The mirrors that the request came through.
     pub(crate) hops: &'a [String],
 }
@@ -282,7 +287,14 @@ impl Upstreams {
         }
         let answer = self.open(via, link, call).await.map_err(|error| self.failed(via, link, call.path, error))?;
         let (status, headers) = (answer.status(), answer.headers().clone());
-        let body = Source::Wire(link.client.http().body(answer));
+        let mut body = link.client.http().body(answer);
+        // A file of a source is admitted by its front end.
+        let is_check = call.authorizes && part.is_some() && link.files.get().is_none();
+        if is_check && status == StatusCode::OK && no_blob(&headers).is_none() {
+            let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
+            consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        }
+        let body = Source::Wire(body);
         let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
         let answer = Answer { status, headers, via, registry, path, body };
         match part {
@@ -339,6 +351,12 @@ impl Upstreams {
                 return partial(size, part.left.clone(), Source::Streamed(part.into()), call);
             }
         };
+        if !is_new
+            && let Some(size) = size
+            && size != whole.size(call.registry).await?
+        {
+            return Err(link.invalid("states another size for a blob that it is sending"));
+        }
         whole.authorize(call.path, call.authorization);
         if !is_new {
             // This answer only showed that the caller may read it, too.
@@ -408,7 +426,7 @@ impl Upstreams {
         request.patience = (call.whole && via == Upstream::Registry).then_some(self.whole_blob);
         request.revalidate = call.authorizes;
         request.who = match call.authorization {
-            None if link.lends => AuthIdentity::Ours,
+            None if link.lends || call.as_mirror => AuthIdentity::Ours,
             theirs => AuthIdentity::Caller(theirs.filter(|_| link.trusted).cloned()),
         };
         if let Upstream::Mirror(_) = via {

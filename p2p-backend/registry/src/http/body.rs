@@ -17,6 +17,8 @@ pub struct Body {
     pub(super) response: Response,
     /// The pool that the response came through, if known.
     pub(super) lane: Option<Lane>,
+    /// What [`Body::peek`] has read.
+    pub(super) peeked: Vec<u8>,
 }
 
 impl fmt::Debug for Body {
@@ -28,6 +30,22 @@ impl fmt::Debug for Body {
 impl Body {
     /// Returns the next bytes, or `None` at the end. Cancel-safe. A body shorter than its declared length is [`HttpError::Broken`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
+        if self.peeked.is_empty() { self.receive().await } else { Ok(Some(std::mem::take(&mut self.peeked).into())) }
+    }
+
+    /// Returns the rest of the body if that has at most `limit` bytes. [`Body::next`] still returns all of them.
+    #[doc(hidden)]
+    pub async fn peek(&mut self, limit: usize) -> Result<Option<&[u8]>, HttpError> {
+        while self.peeked.len() <= limit {
+            match self.receive().await? {
+                Some(bytes) => self.peeked.extend_from_slice(&bytes),
+                None => return Ok(Some(&self.peeked)),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, HttpError> {
         let wait = self.lane.as_ref().map(|lane| lane.wait(self.stall));
         let Ok(outcome) = tokio::time::timeout(self.stall, self.response.chunk()).await else {
             drop(wait);

@@ -135,7 +135,14 @@ pub fn no_blob(headers: &HeaderMap) -> Option<String> {
 
 /// Returns whether the body is HTML, which registries never send: a login page or a proxy's error.
 pub fn is_page(headers: &HeaderMap) -> bool {
-    text(headers, CONTENT_TYPE).to_ascii_lowercase().starts_with("text/html")
+    is_page_type(text(headers, CONTENT_TYPE))
+}
+
+/// The same for the value of `Content-Type`.
+#[doc(hidden)]
+pub fn is_page_type(kind: &str) -> bool {
+    let kind = kind.to_ascii_lowercase();
+    kind.starts_with("text/html") || kind.starts_with("application/xhtml")
 }
 
 /// Parses `Content-Length`, the only source of the size in a HEAD response.

@@ -104,10 +104,11 @@ impl Scheduler {
     fn declare_public(&mut self, id: IncomingId) {
         let Some(request) = self.uploads.get_mut(id) else { return };
         let blob = self.catalog.get(request.scope.object);
-        if let (Some(size), None, Some((origin, until))) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
-            && request.unauthorized.take_if(|asked| asked == origin && *until > self.cx.now).is_some()
+        if let (Some(size), None, Some(grant)) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
+            && grant.size.is_none_or(|granted| granted == size)
+            && request.unauthorized.take_if(|asked| *asked == grant.origin && grant.until > self.cx.now).is_some()
         {
-            let lasts = u32::try_from(until.since(self.cx.now).as_secs()).unwrap_or(u32::MAX);
+            let lasts = u32::try_from(grant.until.since(self.cx.now).as_secs()).unwrap_or(u32::MAX);
             self.cx.answer(id, Frame::Public { size, lasts });
         }
     }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::access::{Access, Authorization};
+use crate::catalog::PublicGrant;
 use crate::catalog::{BlobSize, SizeClaim};
 use crate::config::Trust;
 use crate::context::Timer;
@@ -129,10 +130,11 @@ impl Scheduler {
     pub(super) fn note_if_public(&mut self, access: &Access) {
         let Access { caller: None, object, origin } = access else { return };
         let (now, until) = (self.cx.now, self.cx.now + self.cx.config.public);
+        let size = self.catalog.get(*object).size.confirmed();
         let record = &mut self.catalog.entry(*object).registry;
         record.denied_until = record.denied_until.min(now);
         if !self.cx.config.lends(origin) {
-            record.public = Some((origin.clone(), until));
+            record.public = Some(PublicGrant { origin: origin.clone(), until, size });
             self.checks.note_public(origin, until, now);
         }
     }

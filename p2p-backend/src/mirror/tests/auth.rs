@@ -73,7 +73,7 @@ async fn cached_private_blob_needs_authorization() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redirected_blob_authorizes_in_one_request() {
+async fn redirect_is_followed_to_authorize() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, elsewhere) = (Origin::start().await, Origin::start().await);
     let content = random_bytes(2 * MIB, 12);
@@ -89,7 +89,13 @@ async fn redirected_blob_authorizes_in_one_request() {
     };
     let before = read("Bearer one").await;
     node.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(read("Bearer two").await, (before.0 + 1, before.1), "the redirect authorizes the caller");
+    assert_eq!(read("Bearer two").await, (before.0 + 2, before.1 + 1), "HEAD, and the GET of one byte");
+    assert_eq!(read("Bearer three").await, (before.0 + 3, before.1 + 2), "HEAD is known to be redirected");
+
+    let empty = Origin::start().await;
+    origin.set(Mode::Redirect(format!("http://{}", empty.address)));
+    origin.only("private/x", "Bearer four");
+    assert_eq!(send(node.get(&path).header("Authorization", "Bearer four")).await.0, 404);
 }
 
 #[tokio::test(flavor = "multi_thread")]

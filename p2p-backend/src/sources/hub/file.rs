@@ -6,6 +6,7 @@ use axum::response::Response;
 use http::header::{CONTENT_LENGTH, ETAG, LOCATION, RETRY_AFTER};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
+use nydus_registry::registry::head::is_page;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
@@ -117,6 +118,7 @@ pub(in crate::sources) async fn resolve(
 ) -> Result<Resolved, Failure> {
     let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
     let (listed, mut commit, mut etag, mut size) = (listed(source, place, credential).await, None, None, None);
+    let mut states_hash = false;
     // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
     let note = |response: &reqwest::Response| {
         let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -124,12 +126,23 @@ pub(in crate::sources) async fn resolve(
         // Without a commit it may be the redirect of a renamed repository, which anyone gets.
         let (listed_etag, listed_size) = listed.clone().filter(|_| commit.is_some()).unzip();
         etag = text("x-linked-etag").or(etag.take()).or(listed_etag);
+        states_hash |= text("x-linked-etag").is_some();
         size = text("x-linked-size").and_then(|size| size.parse().ok()).or(size).or(listed_size);
-        etag.is_some() && size.is_some()
+        // Any other redirect may lead to a refusal or to a login page.
+        commit.is_some() && states_hash && size.is_some()
     };
     let response =
         source.client.send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note).await?;
     let (mut document, target) = (describe(&response), location(&response));
+    // A file of a repository may be a web page, but then the hub describes it.
+    let is_described = document.header(COMMIT).is_some() || (commit.is_some() && states_hash);
+    if !is_described && response.status().is_success() {
+        let stated = length(response.headers());
+        if is_page(response.headers()) || size.zip(stated).is_some_and(|(size, stated)| size != stated) {
+            let reason = "answers with a web page or another size in place of the file; is its `url` that of a hub?";
+            return Err(source.client.invalid(reason).into());
+        }
+    }
     let commit = document.header(COMMIT).map(str::to_owned).or(commit);
     if target.is_some() {
         document = Document::default();

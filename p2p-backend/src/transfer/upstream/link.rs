@@ -1,5 +1,6 @@
 //! One upstream: its client and its health.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -34,6 +35,8 @@ pub(super) struct Link {
     pub(super) trusted: bool,
     /// Uses a configured account for callers without credentials.
     pub(super) lends: bool,
+    /// It has redirected the HEAD request for a blob, so checks of blobs begin with GET.
+    pub(super) redirects: AtomicBool,
     /// Both only for a source.
     pub(super) files: OnceLock<Weak<dyn FileReader>>,
     pub(super) received: Option<Counter>,
@@ -48,7 +51,18 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
         let (files, received, unreachable_until, last_logged, problem) = Default::default();
-        Self { name, client, trusted, lends, files, received, unreachable_until, last_logged, problem }
+        Self {
+            name,
+            client,
+            trusted,
+            lends,
+            redirects: AtomicBool::new(false),
+            files,
+            received,
+            unreachable_until,
+            last_logged,
+            problem,
+        }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {

@@ -1,24 +1,16 @@
 //! Checks a caller's access and the content's size at an upstream, with as few bytes as possible.
 
-use http::{HeaderMap, Method, StatusCode};
-use nydus_scheduler::port::Upstream;
+use std::sync::atomic::Ordering;
 
-use super::{Call, UpstreamError, Upstreams};
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, Method, StatusCode};
 use nydus_registry::registry::head::{CONFIRM, content_range, is_page, length};
 use nydus_registry::registry::{AuthIdentity, RegistryError, is_redirect};
+use nydus_scheduler::port::Upstream;
 
-/// The digest of the empty blob, for which some registries send no length.
-const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-
-/// The result of a HEAD request.
-enum HeadResult {
-    /// Authorized, with the size.
-    Size(u64),
-    /// Authorized, size unknown.
-    Authorized,
-    /// Inconclusive.
-    Inconclusive,
-}
+use super::consent::Consent;
+use super::link::Link;
+use super::{Call, UpstreamError, Upstreams};
 
 /// The registry's answer to a caller without an account.
 pub(crate) enum Anonymous {
@@ -28,35 +20,35 @@ pub(crate) enum Anonymous {
     Unknown,
 }
 
+impl Anonymous {
+    fn of(answer: Result<Option<HeaderMap>, RegistryError>, path: &str) -> Self {
+        match answer.inspect_err(|error| tracing::debug!(%error, path, "not readable with an anonymous token")) {
+            Ok(Some(headers)) => Self::Granted(headers),
+            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused,
+            Err(error) if error.is_transient() => Self::Unknown,
+            Err(_) => Self::Refused,
+        }
+    }
+}
+
 impl Upstreams {
-    /// Sends HEAD to the registry as a caller without an account would: with an anonymous token. A refusal is no error here.
+    /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no error here.
     pub(crate) async fn head_anonymously(&self, call: &Call<'_>) -> Anonymous {
         let Some(link) = &self.link(Upstream::Registry, call.registry).ok().filter(|link| !link.lends) else {
             return Anonymous::Refused;
         };
-        let head = Call { method: Method::HEAD, authorization: None, whole: false, ..call.clone() };
+        let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
         let answer = async {
-            let mut request = self.request(Upstream::Registry, link, &head).await?;
-            request.who = AuthIdentity::Ours;
             if call.blob.is_none() {
-                return self.follow(link, &request).await;
+                let answer = self.follow(link, &self.request(Upstream::Registry, link, &head).await?).await?;
+                return Ok(
+                    (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
+                );
             }
-            // Only authorized callers are redirected, to a target that is signed for GET.
-            let answer = link.client.call(&request).await?;
-            if answer.status().is_success() || is_redirect(answer.status()) {
-                return Ok(answer);
-            }
-            Err::<_, RegistryError>(link.client.refusal(&Method::HEAD, answer).await)
+            let consent = Box::pin(self.consent(Upstream::Registry, link, &head)).await?;
+            Ok(Some(consent.size.map(|size| (CONTENT_LENGTH, size.into())).into_iter().collect()))
         };
-        match answer.await {
-            Ok(answer) if is_redirect(answer.status()) => Anonymous::Granted(HeaderMap::new()),
-            Ok(answer) if is_page(answer.headers()) => Anonymous::Refused,
-            Ok(answer) => Anonymous::Granted(answer.headers().clone()),
-            Err(error) => {
-                tracing::debug!(%error, path = call.path, "not readable with an anonymous token");
-                if error.is_transient() { Anonymous::Unknown } else { Anonymous::Refused }
-            }
-        }
+        Anonymous::of(answer.await, call.path)
     }
 
     /// Returns the size of a blob or manifest if the caller may read it.
@@ -82,20 +74,7 @@ impl Upstreams {
                 Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
             }
         }
-        let link = &*self.link(Upstream::Registry, call.registry)?;
-        match self.head(Upstream::Registry, &head, None).await? {
-            HeadResult::Size(size) => return Ok(Some(size)),
-            HeadResult::Authorized => return Ok(None),
-            HeadResult::Inconclusive => {}
-        }
-        // Not through `send`, which would answer from a spool.
-        let first_byte = Call { method: Method::GET, range: Some(0..1), ..head };
-        let answer = async { link.client.fetch(&self.request(Upstream::Registry, link, &first_byte).await?).await };
-        let answer = Box::pin(answer).await.map_err(|error| UpstreamError::of(&link.name, error))?;
-        if is_page(answer.headers()) {
-            return Err(link.invalid("answers with a web page"));
-        }
-        Ok(content_range(answer.headers()).map_or_else(|| length(answer.headers()), |(_, total)| total))
+        self.stated_size(Upstream::Registry, &head).await
     }
 
     /// A hung mirror must leave the registry time to authorize a caller before the caller times out.
@@ -116,16 +95,13 @@ impl Upstreams {
     async fn probe_at(&self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
         let link = &*self.link(via, call.registry)?;
         let no_size = || UpstreamError::Unsized { by: link.name.clone() };
-        match self.head(via, call, call.size.or(call.path.ends_with(EMPTY).then_some(0))).await? {
-            HeadResult::Size(size) => return Ok(size),
+        match self.stated_size(via, call).await?.or(call.size) {
+            Some(size) => return Ok(size),
             // Such a registry may answer a range with the whole blob, which a peer is to take.
-            HeadResult::Authorized if !call.takes_all => return Err(no_size()),
-            HeadResult::Authorized | HeadResult::Inconclusive => {}
+            None if !call.takes_all => return Err(no_size()),
+            None => {}
         }
-        let answer = match self.send(via, &Call { method: Method::GET, range: Some(0..1), ..call.clone() }).await {
-            Err(UpstreamError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => return Ok(0),
-            answer => answer?,
-        };
+        let answer = self.send(via, &first_byte(call)).await?;
         let size = match answer.status {
             _ if is_page(&answer.headers) => return Err(link.invalid("answers with a web page")),
             StatusCode::PARTIAL_CONTENT => content_range(&answer.headers).and_then(|(_, total)| total),
@@ -135,36 +111,44 @@ impl Upstreams {
         size.ok_or_else(no_size)
     }
 
-    /// Sends HEAD without following redirects: their targets are signed for GET.
-    async fn head(&self, via: Upstream, call: &Call<'_>, known: Option<u64>) -> Result<HeadResult, UpstreamError> {
+    /// Fails unless the upstream consents.
+    async fn stated_size(&self, via: Upstream, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
         let link = &*self.link(via, call.registry)?;
-        let head = Call { method: Method::HEAD, range: None, ..call.clone() };
-        let answer = match self.request(via, link, &head).await {
-            Ok(request) => link.client.call(&request).await,
-            Err(error) => Err(error),
-        };
-        let error = match answer {
-            Ok(answer) if answer.status().is_success() && is_page(answer.headers()) => {
-                return Err(link.invalid("answers with a web page"));
-            }
-            Ok(answer) if answer.status().is_success() => {
-                // Some registries report an unknown length as zero.
-                let length = length(answer.headers()).filter(|length| *length > 0);
-                return Ok(length.or(known).map_or(HeadResult::Authorized, HeadResult::Size));
-            }
-            // Only authorized callers are redirected.
-            Ok(answer) if is_redirect(answer.status()) => {
-                return Ok(known.map_or(HeadResult::Inconclusive, HeadResult::Size));
-            }
-            Ok(answer) => link.client.refusal(&Method::HEAD, answer).await,
-            Err(error) => error,
-        };
-        match error.status().map(|status| status.as_u16()) {
-            // Object stores refuse HEAD with a signature for GET; only GET shows whether the caller is denied.
-            Some(400 | 403 | 405 | 406 | 501) => Ok(HeadResult::Inconclusive),
-            // Pull-through caches answer HEAD only for blobs that they have already fetched.
-            Some(404) if call.blob.is_some() => Ok(HeadResult::Inconclusive),
-            _ => Err(self.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
+        match Box::pin(self.consent(via, link, call)).await {
+            Ok(consent) => Ok(consent.size),
+            Err(error) => Err(self.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
         }
     }
+
+    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
+    async fn consent(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
+        let is_redirected = call.blob.is_some() && link.redirects.load(Ordering::Relaxed);
+        if !is_redirected && let Some(consent) = self.head(via, link, call).await? {
+            return Ok(consent);
+        }
+        Consent::of_first_byte(&link.client, &self.request(via, link, &first_byte(call)).await?).await
+    }
+
+    /// Sends HEAD without following redirects; none if the answer is inconclusive.
+    async fn head(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
+        let head = Call { method: Method::HEAD, range: None, ..call.clone() };
+        let answer = link.client.call(&self.request(via, link, &head).await?).await?;
+        let status = answer.status();
+        match status.as_u16() {
+            _ if status.is_success() => Ok(Consent::of_head(call.path, status, answer.headers())),
+            _ if is_redirect(status) => {
+                link.redirects.fetch_or(call.blob.is_some(), Ordering::Relaxed);
+                Ok(None)
+            }
+            // Object stores refuse HEAD with a signature for GET; only GET shows whether the caller is denied.
+            400 | 403 | 405 | 406 | 501 => Ok(None),
+            // Pull-through caches answer HEAD only for blobs that they have already fetched.
+            404 if call.blob.is_some() => Ok(None),
+            _ => Err(link.client.refusal(&Method::HEAD, answer).await),
+        }
+    }
+}
+
+fn first_byte<'c>(call: &Call<'c>) -> Call<'c> {
+    Call { method: Method::GET, range: Some(0..1), authorizes: true, ..call.clone() }
 }

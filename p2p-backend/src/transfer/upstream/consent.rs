@@ -1,0 +1,92 @@
+//! Which answers of a registry show that a caller may read a blob or a manifest.
+//!
+//! Only a final answer does. A redirect does not: some registries redirect every request, and others redirect to a login page.
+
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, StatusCode};
+use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::http::Body;
+use nydus_registry::registry::head::{content_range, is_page, length};
+use nydus_registry::registry::{Call, Client, RegistryError};
+
+const CONTENT_DIGEST: &str = "docker-content-digest";
+/// A body up to this size may be a message in place of the content, and is compared with the digest.
+const MAX_MESSAGE: usize = 64 << 10;
+
+/// The caller may read the content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Consent {
+    /// None if the registry states none.
+    pub(super) size: Option<u64>,
+}
+
+impl Consent {
+    /// Reads the answer to a HEAD request for `path`; none if only a GET can tell.
+    pub(super) fn of_head(path: &str, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
+        let names_content = headers.contains_key(CONTENT_DIGEST);
+        if status != StatusCode::OK || is_page(headers) || (is_message(headers) && !names_content) {
+            return None;
+        }
+        match length(headers) {
+            None | Some(0) if is_content(path, &[]) => Some(Self { size: Some(0) }),
+            // Some registries report an unknown length as zero, and so does a server that accepts every path.
+            Some(0) => names_content.then_some(Self { size: None }),
+            size => Some(Self { size }),
+        }
+    }
+
+    /// Sends the GET of a first byte, and follows its redirects. Their targets are signed for GET, and may refuse HEAD.
+    pub(super) async fn of_first_byte(client: &Client, request: &Call<'_>) -> Result<Self, RegistryError> {
+        let path = request.url.path();
+        let answer = match Box::pin(client.fetch(request)).await {
+            Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) && is_content(path, &[]) => {
+                return Ok(Self { size: Some(0) });
+            }
+            answer => answer?,
+        };
+        let malformed = |reason: &str| RegistryError::Form { url: path.to_owned(), reason: reason.into() };
+        let status = answer.status();
+        let headers = answer.headers().clone();
+        if is_page(&headers) {
+            return Err(malformed("with a web page"));
+        }
+        let mut body = client.http().body(answer);
+        if status == StatusCode::OK {
+            return Self::of_whole(path, &headers, &mut body).await;
+        }
+        let (_, size) = content_range(&headers).ok_or_else(|| malformed("with 206 but without `Content-Range`"))?;
+        // A body that was read leaves the connection open.
+        body.peek(1).await?;
+        Ok(Self { size })
+    }
+
+    /// Reads an answer that has all of the content in place of a range. `body` keeps its bytes.
+    pub(super) async fn of_whole(path: &str, headers: &HeaderMap, body: &mut Body) -> Result<Self, RegistryError> {
+        let size = length(headers);
+        if size.is_some_and(|size| size > MAX_MESSAGE as u64) {
+            return Ok(Self { size });
+        }
+        match body.peek(MAX_MESSAGE).await? {
+            None => Ok(Self { size }),
+            Some(bytes) if is_content(path, bytes) => Ok(Self { size: Some(bytes.len() as u64) }),
+            Some(_) => Err(RegistryError::Form {
+                url: path.to_owned(),
+                reason: "with bytes that do not match the digest: is a login page or proxy in between?".into(),
+            }),
+        }
+    }
+}
+
+/// Whether `bytes` have the digest with which `path` ends.
+fn is_content(path: &str, bytes: &[u8]) -> bool {
+    let digest = path.rsplit_once("/sha256:").and_then(|(_, hex)| hex.parse::<Digest>().ok());
+    digest == Some(Algorithm::Sha256.digest(bytes))
+}
+
+/// Whether the body has a type in which servers write errors. The configuration of an image may have one too.
+fn is_message(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE).map(|kind| kind.as_bytes().to_ascii_lowercase()).unwrap_or_default();
+    ["text/", "application/json", "application/problem", "application/xml"]
+        .iter()
+        .any(|prefix| kind.starts_with(prefix.as_bytes()))
+}
