@@ -14,6 +14,12 @@ git archive d2a6b1c | tar -x -C "$released/source"
 cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd --bin nydus-p2p
 export SHOAL_RELEASED=$released/debug/nydusd SHOAL_RELEASED_MIRROR=$released/debug/nydus-p2p
 
+# The last release whose mirror has no scopes.
+mkdir -p "$released/unscoped/source"
+git archive a148f01 | tar -x -C "$released/unscoped/source"
+cargo build --locked --manifest-path "$released/unscoped/source/Cargo.toml" --target-dir "$released/unscoped" --bin nydus-p2p
+export SHOAL_UNSCOPED_MIRROR=$released/unscoped/debug/nydus-p2p
+
 tests/setup.sh viewers
 PATH=$PATH:$(tests/setup.sh s3)
 

@@ -136,6 +136,7 @@ impl Collections {
             uploads: Default::default(),
             replicas: Default::default(),
         });
+        own.scope_records().await;
         own.driver.keeper.get_or_init(|| Arc::<Self>::downgrade(&own));
         own
     }

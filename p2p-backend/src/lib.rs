@@ -22,6 +22,8 @@ mod proxy;
 #[cfg(feature = "node")]
 mod quantity;
 #[cfg(feature = "mirror")]
+mod scope;
+#[cfg(feature = "mirror")]
 mod serve;
 #[cfg(feature = "mirror")]
 mod sources;

@@ -175,6 +175,10 @@ impl Mirror {
             kept.read(SystemTime::now())
         };
         let kept = tokio::task::spawn_blocking(load).await.unwrap_or_default();
+        driver.load_names().await;
+        if let Some((secret, _)) = kept {
+            migrate(&driver, auth_file.clone(), secret).await;
+        }
         let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
         let keys = AuthKeys(secret);
         driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
@@ -195,7 +199,7 @@ impl Mirror {
         let config::Timeouts { drain, stall, .. } = config.timeouts;
         let (rules, password) = (extra.proxy.rules.clone(), Password::read(&extra.proxy)?);
         Ok(Self {
-            status: Status::new(&server).await,
+            status: Status::new(&server),
             front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
             shows_private_names: extra.show_private_names,
             warnings: config::warnings::warnings(&config, &extra),
@@ -311,6 +315,19 @@ impl Mirror {
 fn is_state_directory(dir: &std::path::Path) -> bool {
     std::env::var_os("STATE_DIRECTORY")
         .is_some_and(|dirs| std::env::split_paths(&dirs).any(|state| dir.starts_with(state)))
+}
+
+/// Takes over the data directory of a release without scopes. The file changes first, so that no later document can claim a blob.
+async fn migrate(driver: &Arc<Driver>, file: AuthCacheFile, secret: [u8; 32]) {
+    let own = driver.clone();
+    let migrate = move || match file.upgrade(&secret) {
+        Ok(true) => crate::sources::migration::move_packages(&own),
+        Ok(false) => {}
+        Err(error) => {
+            tracing::warn!(%error, "could not upgrade data_dir, so cached packages are fetched again; check its disk");
+        }
+    };
+    driver.blocking(migrate).await;
 }
 
 /// Writes the authorization cache to its file if it has changed.

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `HOST/REPOSITORY` | a repository of a registry |
 //! | `@NAME/LOCATOR` | a file of a source. No registry's name begins with `@`, so a release without sources refuses it |
+//! | either with `#SHA256` | the same for an object with a [scope](crate::scope). No repository or locator has a `#` |
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(crate) enum Origin<'a> {
 
 impl<'a> Origin<'a> {
     pub(crate) fn parse(text: &'a str) -> Self {
-        let (upstream, rest) = text.split_once('/').unwrap_or_default();
+        let (upstream, rest) = split_hash(text).0.split_once('/').unwrap_or_default();
         match upstream.strip_prefix('@') {
             Some(name) => Self::Source { name, locator: rest },
             None => Self::Registry { registry: upstream, repo: rest },
@@ -56,6 +57,11 @@ impl fmt::Display for Origin<'_> {
             Self::Source { name, locator } => write!(f, "@{name}/{locator}"),
         }
     }
+}
+
+/// Splits off the sha256 with which the origin of a scoped object ends.
+pub(crate) fn split_hash(text: &str) -> (&str, Option<Digest>) {
+    text.split_once('#').map_or((text, None), |(origin, hex)| (origin, hex.parse().ok()))
 }
 
 /// What an origin is shown on behalf of a caller. The default is anonymous.

@@ -31,7 +31,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use nydus_rafs::Digest;
 use nydus_scheduler::port::Upstream;
-use nydus_scheduler::{Access, AuthKeys, Object};
+use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::mirror::config::Timeouts;
@@ -204,11 +204,8 @@ impl Proxy {
             return Ok(ping());
         };
         let content = |repo, digest: &Digest, kind| {
-            let access = Access {
-                caller,
-                object: Object(*digest),
-                origin: Origin::Registry { registry, repo }.to_string().into(),
-            };
+            let origin = Origin::Registry { registry, repo }.to_string();
+            let access = self.driver.scopes().access(&origin, Object(*digest)).by(caller);
             let context = FetchContext {
                 key: self.keys.key(&access),
                 access,

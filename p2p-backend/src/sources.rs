@@ -12,6 +12,7 @@ mod hub;
 mod index;
 mod listing;
 mod lookup;
+pub(crate) mod migration;
 pub(crate) mod path;
 mod relay;
 mod request;

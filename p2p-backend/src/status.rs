@@ -59,11 +59,11 @@ impl Responder for Status {
 }
 
 impl Status {
-    pub(crate) async fn new(proxy: &Arc<Proxy>) -> Arc<Self> {
+    pub(crate) fn new(proxy: &Arc<Proxy>) -> Arc<Self> {
         let (symptoms, lost, last) = Default::default();
         let own = Arc::new(Self { proxy: proxy.clone(), symptoms, lost, last });
         proxy.driver.reporter.get_or_init(|| Arc::<Self>::downgrade(&own));
-        proxy.driver.load_names().await;
+
         own
     }
 
@@ -164,7 +164,7 @@ pub(crate) fn host_name() -> String {
 
 /// Parses arbitrary bytes as a manifest and as a peer's summary. For fuzzing only.
 pub(crate) fn read_summary(bytes: &[u8]) {
-    names::Names::default().note_manifest("registry/repository", Some("tag"), bytes);
+    names::Names::default().note_manifest(&Default::default(), "registry/repository", Some("tag"), bytes);
     if let Some(summary) = Summary::decode(bytes) {
         join::join(&[summary.clone(), summary].map(|summary| Reported { node: Node::default(), summary }), false);
     }

@@ -50,6 +50,7 @@ use crate::cache::store::Store;
 use crate::cluster::Node;
 use crate::cluster::identity::Identity;
 use crate::mirror::metrics::Metrics;
+use crate::scope::Scopes;
 use crate::status::names::Names;
 use inflight::{InflightPieces, Owner};
 use peer_requests::Arrived;
@@ -204,6 +205,10 @@ impl Driver {
         self.spawn(self.clone().run_timers());
         self.spawn(self.clone().tend_store());
         self.spawn(self.clone().follow_daemons());
+    }
+
+    pub(crate) fn scopes(&self) -> &Scopes {
+        &self.upstreams.scopes
     }
 
     fn node(&self) -> Option<&Node> {

@@ -44,8 +44,17 @@ impl Mirror {
 
     /// Returns what the cluster knows of each layer.
     pub(crate) async fn find(&self, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
+        self.find_at("/indexes/find", layers, is_urgent).await
+    }
+
+    /// The same for a pull from `registry`. An index has file contents, so not every registry that names a layer gets it.
+    pub(crate) async fn find_for_pull(&self, layers: Vec<String>, registry: &str) -> Result<Vec<Option<Claim>>> {
+        self.find_at(&format!("/indexes/find?registry={registry}"), layers, true).await
+    }
+
+    async fn find_at(&self, route: &str, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
         let (asked, limit) = (Layers { layers, is_urgent }, if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT });
-        match tokio::time::timeout(limit, self.post("/indexes/find", &asked)).await {
+        match tokio::time::timeout(limit, self.post(route, &asked)).await {
             Ok(found) => found.context("asking the mirror for indexes (see mirror.data_dir)"),
             Err(_) => bail!("the lookup of indexes has timed out after {limit:?}; the node is busy"),
         }

@@ -22,7 +22,7 @@ pub const MAX_PIECES: u32 = 1 << 20;
 pub struct Object(pub Digest);
 
 /// How the whole of an object is checked. Its name says so, to every node and in every cache: the names of all but the first kind begin with
-/// twelve fixed bytes, and to find content with such a sha256 takes 2^96 tries.
+/// a mark, and a sha256 that does so is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     /// The name is the sha256 of the content.
@@ -31,7 +31,8 @@ pub enum Check {
     Git,
     /// The name ends with the beginning of the content's sha256. A caller has put it, and so it is no blob of a registry.
     Put,
-    /// The name is a hash of where the content is, and of its validator.
+    /// The name is a hash of where the content is, and of its validator. Or it is [scoped](Object::scoped): either way its origin
+    /// may give each node other bytes, so no peer is blamed for them.
     None,
 }
 
@@ -39,6 +40,9 @@ impl Object {
     const GIT: &[u8; 12] = b"shoal:gitsha";
     const PUT: &[u8; 12] = b"shoal:putsha";
     const UNCHECKED: &[u8; 12] = b"shoal:nohash";
+    const SCOPED: &[u8; 6] = b"shoal/";
+    /// Where the tag of a scoped name ends.
+    const TAG_END: usize = 18;
 
     /// Names a file by its git blob id.
     pub fn git(id: [u8; 20]) -> Self {
@@ -55,6 +59,41 @@ impl Object {
         Self::marked(Self::UNCHECKED, blake3::hash(description).as_bytes())
     }
 
+    /// Names the copy of some content that one `scope` has delivered. The name still lets any node check the whole.
+    ///
+    /// It is a mark, a tag of 12 bytes that hashes scope and sha256, and 14 bytes that hash tag and sha256. To find another scope
+    /// with the name takes 2^96 tries, and other content 2^112. The tag salts the last part, so a collision is no easier.
+    pub fn scoped(scope: &str, sha256: &Digest) -> Self {
+        let tag = blake3::Hasher::new_derive_key("shoal objects: a scope")
+            .update(&sha256.0)
+            .update(scope.as_bytes())
+            .finalize();
+        let mut name = *tag.as_bytes();
+        name[..Self::SCOPED.len()].copy_from_slice(Self::SCOPED);
+        Self(Digest(name)).ending_for(sha256)
+    }
+
+    fn ending_for(mut self, sha256: &Digest) -> Self {
+        let (tagged, end) = self.0.0.split_at_mut(Self::TAG_END);
+        end.copy_from_slice(&blake3::keyed_hash(&sha256.0, tagged).as_bytes()[Self::TAG_END..]);
+        self
+    }
+
+    /// Whether [`Object::scoped`] has made the name.
+    pub fn is_scoped(&self) -> bool {
+        self.0.0.starts_with(Self::SCOPED)
+    }
+
+    /// Whether it is a scoped name of the content with this sha256.
+    pub fn is_copy_of(&self, sha256: &Digest) -> bool {
+        self.is_scoped() && self.ending_for(sha256) == *self
+    }
+
+    /// Whether the whole can be compared with the name.
+    pub fn has_hash(&self) -> bool {
+        self.check() != Check::None || self.is_scoped()
+    }
+
     fn marked(mark: &[u8; 12], id: &[u8]) -> Self {
         Self(Digest(std::array::from_fn(|at| if at < mark.len() { mark[at] } else { id[at - mark.len()] })))
     }
@@ -65,6 +104,7 @@ impl Object {
             Some(Self::GIT) => Check::Git,
             Some(Self::PUT) => Check::Put,
             Some(Self::UNCHECKED) => Check::None,
+            _ if self.is_scoped() => Check::None,
             _ => Check::Sha256,
         }
     }

@@ -54,6 +54,11 @@ pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
     origin.split_once('/').unwrap_or((origin, ""))
 }
 
+/// Returns an origin without the `#` and the hash with which that of a scoped object ends.
+pub(crate) fn repository(origin: &str) -> &str {
+    origin.split_once('#').map_or(origin, |(repository, _)| repository)
+}
+
 impl Registries {
     fn get(&self, origin: &Origin) -> Option<&Registry> {
         self.by_name.get(split_origin(origin).0)

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::protocol::Origin;
+use crate::registries::repository;
 use crate::time::Time;
 
 /// A home node reports other readers within this time.
@@ -21,16 +22,16 @@ pub(crate) struct SoleReaderTracker(BTreeMap<Origin, (Time, Time)>);
 impl SoleReaderTracker {
     pub(crate) fn leased(&mut self, origin: &Origin, now: Time) {
         self.0.retain(|_, (_, last)| now.since(*last) < RECENT);
-        self.0.entry(origin.clone()).or_insert((now, now)).1 = now;
+        self.0.entry(repository(origin).into()).or_insert((now, now)).1 = now;
     }
 
     pub(crate) fn shared(&mut self, origin: &Origin) {
-        self.0.remove(origin);
+        self.0.remove(repository(origin));
     }
 
     pub(crate) fn is_confirmed(&self, origin: &Origin, now: Time) -> bool {
         self.0
-            .get(origin)
+            .get(repository(origin))
             .is_some_and(|(first, last)| now.since(*last) < RECENT && last.since(*first) >= CONFIRMED_AFTER)
     }
 }

@@ -21,7 +21,9 @@ pub(crate) struct Tombstones {
 
 impl Tombstones {
     pub(crate) fn has(&self, object: Object, now: Time) -> bool {
+        let covers_copy = |(deleted, until): (&Object, &Time)| *until > now && object.is_copy_of(&deleted.0);
         self.expiry.get(&object).is_some_and(|until| *until > now)
+            || (object.is_scoped() && self.expiry.iter().any(covers_copy))
     }
 
     /// Returns whether the tombstone is new and there was room.

@@ -5,7 +5,7 @@
 
 use super::grid::{MAX_PIECES, Mask, Object, PIECE, Pieces};
 use super::protocol::{
-    Frame, HaveMap, Holder, HolderUpdate, MAX_HOLDERS, MAX_OBJECTS, MAX_UPDATES, Other, PieceRequest, Report,
+    Frame, HaveMap, Holder, HolderUpdate, MAX_HOLDERS, MAX_OBJECTS, MAX_UPDATES, Origin, Other, PieceRequest, Report,
     RequestMode, Size, Summary, Urgency,
 };
 use super::view::Peer;
@@ -17,6 +17,11 @@ pub use crate::compat::wire::*;
 pub const VERSION: u8 = 1;
 /// Maximum length of an origin, in bytes.
 pub const MAX_ORIGIN: usize = 512;
+/// That of a scoped object ends with `#` and a sha256 in hex.
+const MAX_SCOPED_ORIGIN: usize = MAX_ORIGIN + 65;
+/// Stands in for the origin of a scoped object, which follows at the end. A node without scopes would take the name for a sha256, and
+/// find the pieces wrong; it reads no such origin, and so denies the request.
+const NO_SOURCE: &str = "@";
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
 pub const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
 
@@ -147,12 +152,22 @@ impl<'b> Bytes<'b> {
         }
     }
 
+    fn origin(&mut self, most: usize) -> Result<Origin, WireError> {
+        let length = self.count(most, "origin")?;
+        Ok(std::str::from_utf8(self.slice(length)?).map_err(|_| WireError::Field("origin"))?.into())
+    }
+
     fn pieces(&mut self) -> Result<Pieces, WireError> {
         let words = self.count(MAX_PIECES as usize / 64, "pieces")?;
         let bytes = self.slice(words * 8)?;
         let (words, _) = bytes.as_chunks::<8>();
         Ok(Pieces::from_words(words.iter().map(|word| u64::from_le_bytes(*word)).collect()))
     }
+}
+
+fn put_origin(origin: &str, to: &mut Vec<u8>) {
+    put_count(origin.len(), to);
+    to.extend(origin.as_bytes());
 }
 
 fn put_pieces(pieces: &Pieces, to: &mut Vec<u8>) {
@@ -182,10 +197,12 @@ impl Message for PieceRequest {
         to.push(self.below);
         to.push(u8::from(self.urgency == Urgency::Demand));
         to.push(u8::from(self.can_read));
-        put_count(self.origin.len(), to);
-        to.extend(self.origin.as_bytes());
+        put_origin(if self.object.is_scoped() { NO_SOURCE } else { &self.origin }, to);
         put_pieces(&self.have, to);
         to.extend([self.backlog, u8::from(self.unauthorized)]);
+        if self.object.is_scoped() {
+            put_origin(&self.origin, to);
+        }
     }
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
@@ -208,11 +225,11 @@ impl Message for PieceRequest {
         let below = from.u8()?;
         let urgency = if from.flag("urgency")? { Urgency::Demand } else { Urgency::Prefetch };
         let can_read = from.flag("can_read")?;
-        let length = from.count(MAX_ORIGIN, "origin")?;
-        let origin = std::str::from_utf8(from.slice(length)?).map_err(|_| WireError::Field("origin"))?.into();
+        let origin = from.origin(MAX_ORIGIN)?;
         let (have, backlog) = (from.pieces()?, from.u8()?);
         // Optional: older nodes omit it during a rolling update.
         let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
+        let origin = if object.is_scoped() && !from.is_at_end() { from.origin(MAX_SCOPED_ORIGIN)? } else { origin };
         Ok(Self {
             object,
             size,

@@ -46,6 +46,15 @@ impl AuthCacheFile {
         }
     }
 
+    /// Replaces a file of version 1, and returns whether there was one: the data directory is then that of a release without scopes. Blocks.
+    pub(crate) fn upgrade(&self, secret: &[u8; 32]) -> io::Result<bool> {
+        let is_old = input::read(&self.path, input::MAX_STATE)?.starts_with(MAGIC_1);
+        if is_old {
+            self.write(secret, &[], SystemTime::now())?;
+        }
+        Ok(is_old)
+    }
+
     /// Replaces the file. Blocks.
     pub(crate) fn write(&self, secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> io::Result<()> {
         let new = self.path.with_extension("new");
@@ -102,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_release_file_keeps_its_grants() {
+    fn first_release_file_keeps_its_key_and_grants_nothing() {
         // Written by commit 53f1dc7 after two reads of the blob "hello".
         let file = "73686f616c7274310d93817c21bef57e9b8af1f4fc3ee423b58a2b875fe6c33628fb6115875795c164da2d6b00000000\
             965793ce8f1cbf4f73661e8f9a91e32ab65a4d6fa884fd9c3bd03699985d252905000000000000003b0f0000c452fe41\
@@ -112,8 +121,9 @@ mod tests {
         let (keys, object) = (AuthKeys(secret), Object(nydus_rafs::Algorithm::Sha256.digest(b"hello")));
         for (caller, origin) in [(None, "r.example/a/open"), (Some(keys.caller(b"Bearer t")), "r.example/a/private")] {
             let key = keys.key(&Access { caller, object, origin: origin.into() });
-            assert!(grants.iter().any(|grant| (grant.key, grant.size) == (key, 5)), "{origin}");
+            assert!(file.contains(&hex::encode(key)), "{origin}");
         }
+        assert_eq!(grants, []);
     }
 
     #[test]

@@ -19,7 +19,6 @@ use bytes::Bytes;
 use nydus_rafs::Digest;
 use nydus_registry::{input, uncached};
 use nydus_scheduler::Object;
-use nydus_scheduler::grid::Check;
 
 use super::files::{BlobDir, BlobFiles, Stamp, is_small};
 use super::hash::WholeHash;
@@ -198,7 +197,7 @@ impl Blob {
 
     /// Whether its name states a hash of the whole.
     pub(crate) fn has_check(&self) -> bool {
-        Object(self.digest).check() != Check::None
+        Object(self.digest).has_hash()
     }
 
     pub(super) fn is_pinned(&self) -> bool {

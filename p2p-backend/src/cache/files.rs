@@ -25,7 +25,6 @@ use nix::sys::resource::{Resource, getrlimit};
 use nydus_rafs::Digest;
 use nydus_registry::private;
 use nydus_scheduler::Object;
-use nydus_scheduler::grid::Check;
 
 use super::lock;
 use super::map::Map;
@@ -51,7 +50,7 @@ pub(super) fn allocated(path: &Path) -> u64 {
 
 /// Whether a blob has no file but its data.
 pub(super) fn is_small(digest: Digest, size: u64) -> bool {
-    size <= PIECE && Object(digest).check() != Check::None
+    size <= PIECE && Object(digest).has_hash()
 }
 
 /// Whether the process or the system has no descriptor left.

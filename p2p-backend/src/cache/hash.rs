@@ -25,6 +25,7 @@ impl WholeHash {
                 context.update(format!("blob {size}\0").as_bytes());
                 context
             }
+            Check::None if Object(digest).is_scoped() => Context::new(&SHA256),
             Check::None => return None,
         };
         Some(Self { context, digest, left: size })
@@ -34,7 +35,11 @@ impl WholeHash {
     pub(crate) fn update(&mut self, bytes: &[u8]) -> bool {
         self.context.update(bytes);
         self.left = self.left.saturating_sub(bytes.len() as u64);
-        // Every kind of name ends with the hash, or with as much of it as fits.
+        if Object(self.digest).is_scoped() {
+            return self.left > 0
+                || self.so_far().try_into().is_ok_and(|hash| Object(self.digest).is_copy_of(&Digest(hash)));
+        }
+        // Every other kind of name ends with the hash, or with as much of it as fits.
         let room = if Object(self.digest).check() == Check::Sha256 { 32 } else { 20 };
         self.left > 0 || self.digest.0.ends_with(&self.so_far()[..room])
     }

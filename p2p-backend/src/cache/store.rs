@@ -4,10 +4,12 @@
 //! through uncached.
 
 mod inspection;
+mod renaming;
 mod retention;
 mod room;
 mod upkeep;
 
+use std::collections::HashMap;
 use std::io;
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
@@ -18,6 +20,7 @@ use bytes::Bytes;
 use nydus_rafs::Digest;
 use nydus_registry::space::{Disk, Limits};
 use nydus_registry::{input, private};
+use nydus_scheduler::Object;
 use tokio::sync::mpsc;
 
 use super::blob::Blob;
@@ -232,6 +235,19 @@ impl Store {
     pub(crate) fn has(&self, digest: &Digest) -> bool {
         let index = self.index();
         index.awake.contains_key(digest) || index.asleep.contains_key(digest)
+    }
+
+    /// Returns the names of the scoped copies of some content. It hashes every scoped name, and so blocks.
+    pub(crate) fn copies(&self, sha256: &Digest) -> Vec<Digest> {
+        let mut names = self.index().digests();
+        names.retain(|name| Object(*name).is_copy_of(sha256));
+        names
+    }
+
+    /// Returns the digests of the scoped blobs of registries by their names, as far as callers have stated them.
+    pub(crate) fn stated(&self) -> HashMap<Digest, Digest> {
+        let index = self.index();
+        index.awake.iter().map(|(name, blob)| (*name, blob.stated())).filter(|(name, stated)| name != stated).collect()
     }
 
     /// Returns the bytes of all ready pieces.

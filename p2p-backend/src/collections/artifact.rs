@@ -233,7 +233,9 @@ impl Collections {
         let (origin, Manifest { config, layers, .. }) = (Origin::Registry { registry, repo }, manifest);
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
         let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
-        let file = |path: &str, layer: &Descriptor| Ok(File::new(path.to_owned(), layer.size, layer.object()?, origin));
+        let access =
+            |layer: &Descriptor| layer.object().map(|stated| self.driver.scopes().access(&origin.to_string(), stated));
+        let file = |path: &str, layer: &Descriptor| Ok(File::of_access(path.to_owned(), layer.size, &access(layer)?));
         let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
@@ -261,7 +263,7 @@ impl Collections {
         let bootstrap = layers
             .iter()
             .rfind(|layer| layer.annotation(BOOTSTRAP) == Some("true"))
-            .map(Descriptor::object)
+            .map(|layer| access(layer).map(|access| access.object))
             .transpose()?;
         let blobs: BTreeMap<&str, &Descriptor> =
             layers.iter().chain(&config).map(|blob| (&*blob.digest, blob)).collect();

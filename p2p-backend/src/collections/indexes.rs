@@ -1,12 +1,14 @@
 //! The indexes of plain layers: a signed document for each layer names one, which travels in pieces, as a blob without an origin.
 //!
 //! An index holds file contents, so only the control socket serves it. The snapshotter builds, checks and proves it.
+//! For a registry without an entry of its own, the document is that of the scoped layer: a node signs it when that registry has delivered all of it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
+use bytes::Bytes;
 use futures::future::join_all;
 use http::request::Parts;
 use nydus_rafs::Digest;
@@ -20,6 +22,7 @@ use super::revisions::{among_members, is_due};
 use super::sums::SIGNATURE;
 use super::{Caller, Collections, Error};
 use crate::cache::document::Document;
+use crate::mirror::config::canonical;
 
 /// For the home nodes of all layers of an image, while a pull waits.
 const URGENT: Duration = Duration::from_millis(170);
@@ -55,43 +58,68 @@ fn claim_in(layer: &Digest, body: &[u8]) -> Option<Claim> {
 }
 
 impl Collections {
-    /// Returns for each layer this node's own index, or else that of a member.
-    pub(crate) async fn find_indexes(self: &Arc<Self>, asked: &Layers) -> Result<Vec<Option<Claim>>, Error> {
+    /// Returns for each layer this node's own index, or else that of a member. With `registry`, only one that an image of that registry may use.
+    pub(crate) async fn find_indexes(
+        self: &Arc<Self>,
+        asked: &Layers,
+        registry: Option<&str>,
+    ) -> Result<Vec<Option<Claim>>, Error> {
         let layers: Vec<Digest> = asked.layers.iter().map(|layer| digest(layer)).collect::<Result<_, _>>()?;
         if layers.len() > MAX_LAYERS {
             return Err(Error::Invalid(format!("ask for at most {MAX_LAYERS} layers")));
         }
-        Ok(join_all(layers.into_iter().map(|layer| self.find_index(layer, asked.is_urgent))).await)
+        let scope = registry.map(canonical).filter(|registry| !self.proxy.parser.lists(registry));
+        let find = |layer: Digest| {
+            let name = scope.as_ref().map_or(layer, |scope| Object::scoped(scope, &layer).0);
+            self.find_index(layer, key_of(&name), asked.is_urgent)
+        };
+        Ok(join_all(layers.into_iter().map(find)).await)
     }
 
-    async fn find_index(self: &Arc<Self>, layer: Digest, is_urgent: bool) -> Option<Claim> {
-        let key = key_of(&layer);
+    async fn find_index(self: &Arc<Self>, layer: Digest, key: Digest, is_urgent: bool) -> Option<Claim> {
         if let Some(own) = self.driver.document(key).await {
             let mut claim = claim_in(&layer, &own.body)?;
             let index = file_of(&claim).ok()?.object.0;
             claim.is_held =
                 self.driver.store.is_asleep(&index) || self.driver.store.held(&index).is_some_and(|pin| pin.proved());
             if claim.is_held && is_due(&own) {
-                self.sign_index(&layer, own.body).await;
+                self.sign_index(key, own.body.clone()).await;
+            }
+            if claim.is_held && !is_urgent {
+                self.sign_for_copies(layer, &own.body).await;
             }
             return Some(claim);
         }
         // With many layers, and on a busy node, the home nodes would not answer in time.
-        if is_urgent && let Some(claim) = self.trusted_claim(&layer, self.driver.held_copy(key).await) {
+        if is_urgent && let Some(claim) = self.trusted_claim(&layer, key, self.driver.held_copy(key).await) {
             return Some(claim);
         }
-        self.trusted_claim(&layer, self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await)
+        self.trusted_claim(&layer, key, self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await)
     }
 
-    fn trusted_claim(&self, layer: &Digest, theirs: Option<Document>) -> Option<Claim> {
-        let (key, theirs) = (key_of(layer), theirs?);
+    fn trusted_claim(&self, layer: &Digest, key: Digest, theirs: Option<Document>) -> Option<Claim> {
+        let theirs = theirs?;
         let signer = self.driver.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
         let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(layer, &theirs.body)? };
         (!self.driver.documents.has(&key_of_liar(&signer))).then_some(claim)
     }
 
-    async fn sign_index(&self, layer: &Digest, body: bytes::Bytes) {
-        let (key, mut document) = (key_of(layer), among_members(body));
+    /// Signs an index for each scope that has delivered its layer to this node.
+    async fn sign_for_copies(&self, layer: Digest, body: &Bytes) {
+        let store = self.driver.store.clone();
+        for name in self.driver.blocking(move || store.copies(&layer)).await {
+            self.driver.wake(name).await;
+            if self.driver.document(key_of(&name)).await.is_none_or(|own| is_due(&own) || own.body != *body)
+                && let Some(pin) = self.driver.store.held(&name)
+                && self.driver.is_whole(&pin).await
+            {
+                self.sign_index(key_of(&name), body.clone()).await;
+            }
+        }
+    }
+
+    async fn sign_index(&self, key: Digest, body: Bytes) {
+        let mut document = among_members(body);
         document.set_header(SIGNATURE, self.driver.sign_sums(&key, &document.body).map(hex::encode));
         self.driver.keep_document(key, &document, None).await;
     }
@@ -104,8 +132,10 @@ impl Collections {
     pub(crate) async fn publish_index(&self, claim: &Claim, body: Body) -> Result<(), Error> {
         self.store(&file_of(claim)?, 0, body).await?;
         let fields = (digest(&claim.diff_id)?.0, digest(&claim.sha256)?.0, claim.size);
-        let body = postcard::to_allocvec(&fields).expect("numbers can be encoded");
-        self.sign_index(&digest(&claim.layer)?, body.into()).await;
+        let body = Bytes::from(postcard::to_allocvec(&fields).expect("numbers can be encoded"));
+        let layer = digest(&claim.layer)?;
+        self.sign_for_copies(layer, &body).await;
+        self.sign_index(key_of(&layer), body).await;
         Ok(())
     }
 

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nydus_rafs::Digest;
 use nydus_registry::control::collections as api;
-use nydus_scheduler::Object;
 use nydus_scheduler::grid::{Check, MAX_PIECES, PIECE};
+use nydus_scheduler::{Access, Object};
 
 use super::address::Address;
 use super::{Caller, Collections, Error, weights};
 use crate::cache::lock;
 use crate::cache::store::Retained;
 use crate::origin::Origin;
+use crate::scope;
 use crate::sources::{Listed, path};
 
 /// Listings that stay in memory, and the files in all of them. The last one always does.
@@ -36,6 +37,13 @@ impl File {
     pub(super) fn new(path: String, size: u64, object: Object, origin: Origin<'_>) -> Self {
         let sha256 = (object.check() == Check::Sha256).then_some(object.0);
         Self { path, size, object, origin: origin.to_string(), sha256, is_executable: false, sums: None }
+    }
+
+    /// The same for an object that may have a scope.
+    pub(super) fn of_access(path: String, size: u64, access: &Access) -> Self {
+        let stated = Object(scope::stated(&access.origin, access.object));
+        let file = Self::new(path, size, stated, Origin::parse(&access.origin));
+        Self { object: access.object, origin: access.origin.to_string(), ..file }
     }
 
     fn of_source(name: &str, Listed { path, size, object, locator }: Listed) -> Self {
@@ -261,7 +269,7 @@ impl Collections {
     async fn list_file(&self, address: &Address, name: &str, locator: &str, caller: &Caller) -> Result<Listing, Error> {
         let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
         let (context, size) = self.sources.admit(name, locator, &credential, true).await?;
-        let file = File::new(path::decode(locator), size, context.access.object, Origin::Source { name, locator });
+        let file = File::of_access(path::decode(locator), size, &context.access);
         Listing::single(address.clone(), file)
     }
 }

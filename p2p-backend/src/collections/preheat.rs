@@ -128,7 +128,7 @@ impl Collections {
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
         let mut report = lock(report).clone();
         if listing.shape == (Shape::Layers { bootstrap: None }) {
-            report.plain_blobs = listing.distinct().map(|file| file.object.0.to_string()).collect();
+            report.plain_blobs = listing.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
         }
         let (complete, url) = (report.complete(), &report.url);
         tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
@@ -260,7 +260,8 @@ impl Run<'_> {
         if self.read.subscribe().wait_for(|read| at == 0 || *read > Some(at)).await.is_err() {
             return Err(failed("the preheat has ended"));
         }
-        let order = serde_json::to_vec(&self.orders[at]).map_err(|error| failed(&error.to_string()))?;
+        let order =
+            serde_json::to_vec(&self.orders[at].clone().unscoped()).map_err(|error| failed(&error.to_string()))?;
         let asked = driver.ask_member(member, DocumentRequest::Preheat, order.into(), MAX_ANSWER);
         let answer = match tokio::time::timeout(TIMEOUT, asked).await {
             Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,

@@ -104,7 +104,10 @@ impl Collections {
         let file = object
             .parse()
             .ok()
-            .and_then(|digest| listing.find(Object(digest)))
+            .and_then(|digest| {
+                // A scoped file is also found by its digest.
+                listing.find(Object(digest)).or_else(|| listing.distinct().find(|file| file.sha256 == Some(digest)))
+            })
             .ok_or_else(|| Error::Changed(listing.url()))?;
         self.content_of(file, caller, request).await
     }

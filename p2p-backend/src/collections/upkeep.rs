@@ -14,6 +14,7 @@ use super::ledger::{Record, Reservation};
 use super::listing::Listing;
 use super::{Caller, Collections, Error, Progress};
 use crate::cache::document::{LOCATOR, seconds_since_1970};
+use crate::origin::Origin;
 
 /// Of the checks for what has expired, for pending proofs and lost replicas, and for missing and stray blobs.
 const INTERVALS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(60)];
@@ -58,6 +59,28 @@ impl Collections {
         }
     }
 
+    /// Gives the blobs of each record the names that its origin's scope demands, so that a pin keeps what callers read.
+    pub(super) async fn scope_records(&self) {
+        for record in self.ledger.records() {
+            let origin = match self.parse(&record.url, &mut Caller::node()) {
+                Ok((Address::Artifact { registry, repository, .. }, _)) => {
+                    Origin::Registry { registry: &registry, repo: &repository }.to_string()
+                }
+                Ok((Address::File { source, locator, .. }, _)) => {
+                    Origin::Source { name: &source, locator: &locator }.to_string()
+                }
+                // Its origin has no scope, or has left the configuration.
+                _ => continue,
+            };
+            let name = |digest| self.driver.scopes().object(&origin, Object(digest)).0.to_string();
+            let blobs = record.digests().map(|(digest, size)| (name(digest), size)).collect();
+            let scoped = Record { blobs, ..Record::clone(&record) };
+            if let Err(error) = self.change(record.url.clone(), |record| *record = Some(scoped)).await {
+                tracing::warn!(url = record.url, %error, "could not update a record; if it is that of a pin, repeat the pin");
+            }
+        }
+    }
+
     pub(super) async fn reserve(&self, listing: &Listing) -> Result<Reservation, Error> {
         let (ledger, blobs) = (self.ledger.clone(), listing.blobs());
         self.driver.blocking(move || ledger.reserve(blobs)).await
@@ -85,7 +108,12 @@ impl Collections {
         let recorded: BTreeSet<String> =
             items.values().filter(|item| !item.url.starts_with("oci:")).flat_map(|item| item.blobs.clone()).collect();
         for document in self.driver.documents.files() {
-            let Some(blob) = document.object().filter(|object| store.has(&object.0)).map(|object| object.0.to_string())
+            let Some(blob) = self
+                .driver
+                .scopes()
+                .object_of(&document)
+                .filter(|object| store.has(&object.0))
+                .map(|object| object.0.to_string())
             else {
                 continue;
             };

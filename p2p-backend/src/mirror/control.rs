@@ -123,14 +123,42 @@ async fn forget(State(driver): State<Arc<Driver>>, Part(digest): Part<String>) -
 async fn list(State(driver): State<Arc<Driver>>, collections: Arc<Collections>) -> Reply {
     blocking(move || {
         let (items, sources) = collections.items();
-        Cache { items, sources, ..driver.store.describe() }
+        by_digests(Cache { items, sources, ..driver.store.describe() }, &driver)
     })
     .await
 }
 
+/// Lists scoped blobs under the digests by which images name them. Copies in several scopes add up.
+fn by_digests(mut cache: Cache, driver: &Driver) -> Cache {
+    for (name, digest) in driver.store.stated() {
+        let name = name.to_string();
+        let Some(mut copy) = cache.blobs.remove(&name) else { continue };
+        if let Some(other) = cache.blobs.get(&digest.to_string()) {
+            copy.used += other.used;
+            copy.cached = copy.cached.max(other.cached);
+            copy.last_read = copy.last_read.max(other.last_read);
+        }
+        cache.blobs.insert(digest.to_string(), copy);
+        for item in &mut cache.items {
+            if item.blobs.remove(&name) {
+                item.blobs.insert(digest.to_string());
+            }
+        }
+    }
+    cache
+}
+
+/// Adds the scoped blobs that are listed under these digests.
+fn with_copies(mut digests: HashSet<Digest>, driver: &Driver) -> HashSet<Digest> {
+    let mut copies = driver.store.stated();
+    copies.retain(|_, digest| digests.contains(digest));
+    digests.extend(copies.into_keys());
+    digests
+}
+
 async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
     let Prune { blobs, to } = parse(&body)?;
-    let blobs = digests(blobs)?;
+    let blobs = digests(blobs)?.map(|blobs| with_copies(blobs, &driver));
     blocking(move || {
         driver.upstreams.close_idle(blobs.is_none());
         let documents = if blobs.is_none() { driver.documents.prune(to) } else { 0 };
@@ -141,7 +169,7 @@ async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
 }
 
 async fn verify(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
-    let blobs = digests(parse::<Verify>(&body)?.blobs)?;
+    let blobs = digests(parse::<Verify>(&body)?.blobs)?.map(|blobs| with_copies(blobs, &driver));
     blocking(move || driver.verify_cache(blobs)).await
 }
 

@@ -85,7 +85,7 @@ impl Proxy {
             Authorization::Unknown => None,
         };
         if stale.is_none() && lock(&self.silent).contains_key(context.registry()) {
-            stale = self.public_size(&context.access).await;
+            stale = self.public_size(context).await;
         }
         if let Some(size) = stale.filter(|_| self.is_silent(content)) {
             count("unknown_but_known_before");
@@ -94,7 +94,7 @@ impl Proxy {
         let waits_for_whole = context.whole && stale.is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
         if stale.is_none() && checked.as_ref().is_err_and(|error| !error.is_refusal()) {
-            stale = self.public_size(&context.access).await;
+            stale = self.public_size(context).await;
         }
         match (checked, stale) {
             (Ok(granted), _) => {

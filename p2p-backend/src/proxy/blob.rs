@@ -55,7 +55,7 @@ impl Proxy {
             self.driver.wake(content.context.digest()).await;
         }
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let etag = etag(&content.context.digest());
+        let etag = etag(&content.context.stated());
         // Otherwise the answer is replaced, and needs only its headers.
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
         let fetches = holds && (!content.head || headers.contains_key(AWAITED));
@@ -65,7 +65,7 @@ impl Proxy {
         let response_headers = answer.headers_mut();
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.digest())));
+        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.stated())));
         response_headers.insert(ETAG, etag.clone());
         if content.context.verifies && self.driver.reads_ranges() {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
@@ -136,6 +136,7 @@ impl Proxy {
         let context = content.context.clone();
         content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
+            pin.note_stated(context.stated());
             self.driver.names.note_blob(&context.access, size);
         }
         let prefetches = content.prefetches && range.end - range.start < size;

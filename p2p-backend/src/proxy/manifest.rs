@@ -1,5 +1,6 @@
 //! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
+use serde::de::IgnoredAny;
 
 use super::admission::ContentRequest;
 use super::outage::{ANONYMOUS_TOKEN, is_bearer};
@@ -19,6 +21,7 @@ use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
 use crate::proxy::failure::Failure;
 use crate::proxy::manifest_cache::{MAX_MANIFEST, Manifest};
 use crate::proxy::request::ParsedRequest;
+use crate::transfer::upstream::consent::may_be_message;
 use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
 use nydus_registry::registry::head::{is_page, length};
 
@@ -46,13 +49,24 @@ impl<'r> TagRequest<'r> {
         let access = Access { caller, object, origin: format!("{}/{}", call.registry, call.repo).into() };
         Self { call, head, key, accept, access }
     }
-
-    fn access_to(&self, digest: Digest) -> Access {
-        Access { object: Object(digest), ..self.access.clone() }
-    }
 }
 
 impl Proxy {
+    fn access_to(&self, request: &TagRequest<'_>, digest: Digest) -> Access {
+        self.driver.scopes().access(&request.access.origin, Object(digest)).by(request.access.caller)
+    }
+
+    /// Returns the cached manifest that `origin` may open by stating its digest.
+    pub(super) fn kept_manifest(&self, origin: &str, digest: Digest) -> Option<Manifest> {
+        lock(&self.manifests).get(&self.driver.scopes().object(origin, Object(digest)).0)
+    }
+
+    /// Returns the cached manifest that the headers of a tag describe.
+    fn described_manifest(&self, request: &TagRequest<'_>, headers: &HeaderMap) -> Option<Manifest> {
+        let kept = self.kept_manifest(&request.access.origin, digest_of(headers)?)?;
+        length(headers).is_none_or(|size| size == 0 || size == kept.body.len() as u64).then_some(kept)
+    }
+
     pub(super) async fn manifest(
         self: &Arc<Self>,
         content: &ContentRequest,
@@ -71,7 +85,7 @@ impl Proxy {
         {
             return Ok(relay(&answer));
         }
-        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.digest())).await?;
+        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await?;
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
         self.probe_content(&content.context, size);
@@ -96,7 +110,7 @@ impl Proxy {
         let error = match self.resolve(&request).await {
             Ok(answer) => {
                 if let Some(digest) = digest_of(answer.headers())
-                    && !(self.is_fresh(&anonymous.access) && self.is_fresh(&anonymous.access_to(digest)))
+                    && !(self.is_fresh(&anonymous.access) && self.is_fresh(&self.access_to(&anonymous, digest)))
                 {
                     self.probe_tag(&request);
                 }
@@ -139,7 +153,7 @@ impl Proxy {
             let (request, asked) = (TagRequest::new(call, true, ANONYMOUS_TOKEN), Instant::now());
             let answer = proxy.driver.upstreams.head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
-            let kept = digest_of(headers).and_then(|digest| lock(&proxy.manifests).get(&digest));
+            let kept = proxy.described_manifest(&request, headers);
             let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
                 return Anonymous::Refused;
             };
@@ -153,7 +167,7 @@ impl Proxy {
             let asked = Instant::now();
             match self.look(&request.call).await {
                 Ok(Some(answer)) => {
-                    let kept = digest_of(&answer).and_then(|digest| lock(&self.manifests).get(&digest));
+                    let kept = self.described_manifest(request, &answer);
                     let descriptor = kept.as_ref().map(describe).or_else(|| descriptor_of(&answer));
                     self.note_answer(request, descriptor, &answer, asked)?;
                     match kept {
@@ -191,7 +205,7 @@ impl Proxy {
         self.driver.auth_cache(|cache, now| {
             cache.grant(&request.access, None, now);
             if let Some(Descriptor { digest, size, .. }) = descriptor {
-                cache.grant(&request.access_to(digest), size, now);
+                cache.grant(&self.access_to(request, digest), size, now);
             }
         });
         Ok(())
@@ -203,11 +217,12 @@ impl Proxy {
         let descriptor = descriptor.filter(|descriptor| {
             (accept == request.accept || accepts(request.call.accept, &descriptor.media_type))
                 && self.is_granted(&request.access)
-                && self.is_granted(&request.access_to(descriptor.digest))
+                && self.is_granted(&self.access_to(request, descriptor.digest))
         })?;
         let age = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         let stale = HeaderMap::from_iter([(STALE, age.into())]);
-        let answer = match lock(&self.manifests).get(&descriptor.digest) {
+        let kept = self.kept_manifest(&request.access.origin, descriptor.digest);
+        let answer = match kept.filter(|kept| descriptor.size.is_none_or(|size| size == kept.body.len() as u64)) {
             Some(manifest) => manifest_response(&manifest, request.head, &stale),
             None if request.head && descriptor.size.is_some() => respond(&descriptor, Body::empty(), &stale),
             None => return None,
@@ -249,13 +264,13 @@ impl Proxy {
         let upstream = &self.driver.upstreams;
         for via in upstream.mirrors(true) {
             if let Ok(answer) = upstream.send(via, &call).await
-                && !is_page(&answer.headers)
+                && !may_be_message(&answer.headers)
             {
                 return Ok(Some(answer.headers));
             }
         }
         match upstream.send(Upstream::Registry, &call).await {
-            Ok(answer) if is_page(&answer.headers) => Ok(None),
+            Ok(answer) if may_be_message(&answer.headers) => Ok(None),
             Ok(answer) => Ok(Some(answer.headers)),
             Err(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 400 | 405 | 406) => Ok(None),
             Err(UpstreamError::Broken { status, .. }) if status.as_u16() == 501 => Ok(None),
@@ -305,16 +320,25 @@ impl Proxy {
         }
         let media_type = match answer.headers.get(CONTENT_TYPE) {
             Some(_) if is_page(&answer.headers) => return Err(invalid("answers with a web page")),
+            Some(_) if digest.is_none() && may_be_message(&answer.headers) && !is_manifest(&body) => {
+                return Err(invalid("answers with a text that is no manifest; is a login page or proxy in between?"));
+            }
             Some(is) => is.clone(),
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };
         let manifest = Manifest { digest: found, media_type, body: body.freeze() };
-        lock(&self.manifests).keep(manifest.clone());
+        let object = self.driver.scopes().object(&format!("{}/{}", call.registry, call.repo), Object(found));
+        lock(&self.manifests).keep(object.0, manifest.clone());
         Ok((manifest, answer.headers))
     }
 }
 
 type Fetched = (Manifest, HeaderMap);
+
+fn is_manifest(body: &[u8]) -> bool {
+    let fields = nydus_registry::text::from_json::<HashMap<String, IgnoredAny>>(body);
+    fields.is_ok_and(|fields| fields.contains_key("schemaVersion"))
+}
 
 fn hash(parts: &[&[u8]]) -> [u8; 32] {
     let mut hash = blake3::Hasher::new();

@@ -28,7 +28,7 @@ struct Kept {
     used: u64,
 }
 
-/// Manifests by digest.
+/// Manifests by the names of their objects.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     kept: HashMap<Digest, Kept>,
@@ -37,7 +37,7 @@ pub(crate) struct Manifests {
 }
 
 impl Manifests {
-    /// Returns the manifest of this digest.
+    /// Returns the manifest of this name.
     pub(crate) fn get(&mut self, digest: &Digest) -> Option<Manifest> {
         self.clock += 1;
         let kept = self.kept.get_mut(digest)?;
@@ -46,11 +46,11 @@ impl Manifests {
     }
 
     /// Caches a manifest; its digest must have been verified.
-    pub(crate) fn keep(&mut self, manifest: Manifest) {
+    pub(crate) fn keep(&mut self, name: Digest, manifest: Manifest) {
         self.clock += 1;
-        let (digest, used) = (manifest.digest, self.clock);
+        let used = self.clock;
         self.bytes += manifest.body.len();
-        if let Some(old) = self.kept.insert(digest, Kept { manifest, used }) {
+        if let Some(old) = self.kept.insert(name, Kept { manifest, used }) {
             self.bytes -= old.manifest.body.len();
         }
         while self.bytes > MAX_BYTES {
@@ -77,10 +77,10 @@ mod tests {
     fn cache_is_bounded_and_evicts_lru() {
         let mut all = Manifests::default();
         for number in 0..4 {
-            all.keep(manifest(number, MAX_MANIFEST));
+            all.keep(Digest([number; 32]), manifest(number, MAX_MANIFEST));
         }
         assert!(all.get(&Digest([0; 32])).is_some());
-        all.keep(manifest(9, 1));
+        all.keep(Digest([9; 32]), manifest(9, 1));
         assert!(all.get(&Digest([1; 32])).is_none());
         assert!(all.get(&Digest([0; 32])).is_some() && all.get(&Digest([9; 32])).is_some());
     }

@@ -9,7 +9,7 @@ use nydus_scheduler::{Access, Authorization};
 use super::manifest::digest_of;
 use super::outage::ANONYMOUS_TOKEN;
 use super::request::{ParsedRequest, Target};
-use super::{ANY_MANIFEST, Proxy, lock};
+use super::{ANY_MANIFEST, Proxy};
 use crate::origin::Origin;
 use crate::status::names::key;
 use crate::transfer::upstream::{Anonymous, Call};
@@ -25,8 +25,9 @@ impl Proxy {
         let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else { return };
         let origin = Origin::Registry { registry, repo }.to_string();
         tag.inspect(|tag| self.driver.names.note_tag(&origin, &digest, tag));
-        let manifest = lock(&self.manifests).get(&digest);
-        manifest.and_then(|manifest| self.driver.names.note_manifest(&origin, tag, &manifest.body));
+        let manifest = self.kept_manifest(&origin, digest);
+        manifest
+            .and_then(|manifest| self.driver.names.note_manifest(self.driver.scopes(), &origin, tag, &manifest.body));
     }
 
     /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the mirror has got:

@@ -16,6 +16,7 @@ use nydus_scheduler::{Access, Authorization};
 use super::failure::Failure;
 use super::request::{ParsedRequest, Target};
 use super::{Proxy, lock};
+use crate::origin::split_hash;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::{Anonymous, UpstreamError};
 
@@ -63,7 +64,7 @@ impl Repositories {
     }
 
     fn probes(&mut self, access: &Access) -> Option<&mut Probes> {
-        self.0.get_mut(&*access.origin)?.probes.as_mut()
+        self.0.get_mut(split_hash(&access.origin).0)?.probes.as_mut()
     }
 }
 
@@ -144,7 +145,7 @@ impl Proxy {
     ) {
         let turn = {
             let mut repositories = lock(&self.repositories);
-            let Some(repository) = repositories.0.get_mut(&*access.origin) else { return };
+            let Some(repository) = repositories.0.get_mut(split_hash(&access.origin).0) else { return };
             let probes = repository.probes.get_or_insert_default();
             if probes.is_paused() || probes.waiting.len() >= MAX_PROBES || !probes.waiting.insert(access.clone()) {
                 return;

@@ -38,5 +38,5 @@ impl Proxy {
 }
 
 fn key_of(blob: &ContentRequest) -> Digest {
-    Digest(blake3::derive_key("shoal documents: a startup profile", blob.context.access.origin.as_bytes()))
+    Digest(blake3::derive_key("shoal documents: a startup profile", blob.context.origin().as_bytes()))
 }

@@ -11,7 +11,6 @@ use http::{HeaderMap, Method};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::control::plain::StoredImage;
 use nydus_registry::registry::head::length;
-use nydus_scheduler::Access;
 
 use super::manifest::digest_of;
 use super::manifest_cache::Manifest;
@@ -19,6 +18,7 @@ use super::request::{ParsedRequest, Target};
 use super::{ANY_MANIFEST, Proxy};
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::mirror::config::canonical;
+use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::{Anonymous, Call};
 
 /// The registry is asked again after this time.
@@ -63,7 +63,12 @@ impl Proxy {
         let mut is_refused = false;
         let (names, origin) = (&self.driver.names, format!("{}/{}", canonical(&image.registry), image.repository));
         let note = |(at, text): (usize, &String)| {
-            names.note_manifest(&origin, image.tag.as_deref().filter(|_| at == 0), text.as_bytes())
+            names.note_manifest(
+                self.driver.scopes(),
+                &origin,
+                image.tag.as_deref().filter(|_| at == 0),
+                text.as_bytes(),
+            )
         };
         let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
         for content in contents.chain(tag) {
@@ -96,7 +101,7 @@ impl Proxy {
         let call = Call { registry: &registry, repo, path: &path, accept, blob, ..Call::default() };
         let granted = match is_refused {
             true => None,
-            false => match self.driver.upstreams.head_anonymously(&call).await {
+            false => match self.ask_anonymously(&call, content).await {
                 Anonymous::Granted(headers) => Some(headers),
                 Anonymous::Refused => None,
                 Anonymous::Unknown => return None,
@@ -130,6 +135,22 @@ impl Proxy {
         Some(granted.is_some())
     }
 
+    /// A record has the text of a manifest, which containerd may have from another registry. So one with a scope must deliver it.
+    async fn ask_anonymously(&self, call: &Call<'_>, content: &Content<'_>) -> Anonymous {
+        let upstreams = &self.driver.upstreams;
+        let answer = upstreams.head_anonymously(call).await;
+        let is_scoped = self.driver.scopes().covers(&format!("{}/{}", call.registry, call.repo));
+        match (&answer, content.manifest) {
+            // A tag that has moved is no refusal.
+            (Anonymous::Granted(headers), Some(text))
+                if is_scoped && digest_of(headers).is_none_or(|digest| digest == content.digest) =>
+            {
+                Box::pin(upstreams.get_anonymously(call, text.as_bytes())).await
+            }
+            _ => answer,
+        }
+    }
+
     async fn newest_record(&self, key: Digest) -> Option<Document> {
         let (own, theirs) = tokio::join!(self.driver.document(key), self.driver.document_of_peers(key));
         theirs.into_iter().chain(own).max_by_key(|document| (document.head.fetched, document.head.is_refusal))
@@ -141,8 +162,8 @@ impl Proxy {
     }
 
     /// Returns the size of a blob or manifest that is recorded as public.
-    pub(super) async fn public_size(&self, access: &Access) -> Option<u64> {
-        self.public_record(&access.origin, &format!("sha256:{}", access.object.0)).await?.head.size
+    pub(super) async fn public_size(&self, context: &FetchContext) -> Option<u64> {
+        self.public_record(context.origin(), &format!("sha256:{}", context.stated())).await?.head.size
     }
 
     /// Returns the recorded manifest that a request is for, and the record's age.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
-use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -21,7 +20,7 @@ use super::resume::ResumeVerifier;
 use super::source::Source;
 use crate::cache::document::Document;
 use crate::cache::store::Pin;
-use crate::origin::{Credential, Origin};
+use crate::origin::Credential;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, is_open_ended};
 use crate::serve::{body, prefetch};
@@ -112,16 +111,8 @@ impl Source {
 
     /// Returns the access and the size of a file that can be read in pieces.
     pub(super) fn shared(&self, file: &File) -> Option<(Access, u64)> {
-        let origin = Origin::Source { name: &self.client.name, locator: &file.locator }.to_string();
-        let size = file
-            .document
-            .head
-            .size
-            .filter(|size| *size <= u64::from(MAX_PIECES) * PIECE && origin.len() <= MAX_ORIGIN)?;
-        Some((
-            Access { caller: self.caller(&file.credential), object: file.document.object()?, origin: origin.into() },
-            size,
-        ))
+        let size = file.document.head.size.filter(|size| *size <= u64::from(MAX_PIECES) * PIECE)?;
+        Some((self.access(&file.locator, &file.document)?.by(self.caller(&file.credential)), size))
     }
 
     /// Begins to read what the header `asked` names, or all of the file if it cannot be resumed. Also returns whether it is a part.

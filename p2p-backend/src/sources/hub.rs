@@ -23,6 +23,7 @@ use super::request::Request;
 use super::source::Source;
 use crate::cache::document::Document;
 use crate::origin::Credential;
+use crate::transfer::upstream::UpstreamError;
 pub(super) use file::resolve;
 pub(super) use listing::{describe, list, split};
 use route::Route;
@@ -66,6 +67,8 @@ async fn ask<D: Future<Output = Option<Document>>>(
             Ok(document) if !document.head.is_refusal && !tree::is_masked(&document) => return Ok(document),
             // An account has a rate limit of its own.
             Ok(_) | Err(Failure::Answer(_)) => {}
+            // Anonymous callers may get a login page.
+            Err(Failure::Upstream(error)) if matches!(*error, UpstreamError::Invalid { .. }) => {}
             Err(failure) => return Err(failure),
         }
     }

@@ -20,12 +20,13 @@ use http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, LOCATION, VARY, WARNING,
 };
 use http::{HeaderValue, Method, StatusCode};
+use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use tokio::sync::OwnedSemaphorePermit;
 use url::Url;
 
-use super::client::Outgoing;
+use super::client::{Outgoing, describe};
 use super::download::File;
 use super::failure::Failure;
 use super::lookup::{Question, respond, successful};
@@ -35,6 +36,8 @@ use super::source::{Resolved, Source};
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
 use crate::serve::conditional::Precondition;
+use crate::transfer::upstream::UpstreamError;
+use crate::transfer::upstream::consent::{MAX_MESSAGE, is_message_type};
 use page::Format;
 
 /// The header of a page's document with the index's own ETag.
@@ -170,6 +173,7 @@ pub(super) async fn resolve(source: &Arc<Source>, locator: &str, credential: &Cr
     match hash.parse().ok().map(Object).filter(|object| object.check() == Check::Sha256) {
         // The hash is that of the decoded bytes, which the client checks.
         _ if document.header(CONTENT_ENCODING.as_str()).is_some_and(|encoding| encoding != "identity") => {}
+        Some(Object(digest)) if is_message(source, &url, credential, &document, digest).await? => {}
         Some(Object(digest)) if document.head.size.is_some() => {
             (document.head.object, document.head.is_immutable) = (Some(digest.0), true);
             document.set_header(ETAG.as_str(), Some(format!("\"{digest}\"")));
@@ -177,6 +181,26 @@ pub(super) async fn resolve(source: &Arc<Source>, locator: &str, credential: &Cr
         _ => source.name_by_etag(&mut document, locator),
     }
     Ok(Resolved { document, url, permanent: None })
+}
+
+/// Whether the host has a short text in place of the file, such as a request to log in. That is passed through, and opens nothing.
+async fn is_message(
+    source: &Source,
+    url: &Url,
+    credential: &Credential,
+    document: &Document,
+    sha256: Digest,
+) -> Result<bool, Failure> {
+    let is_text = document.header(CONTENT_TYPE.as_str()).is_some_and(is_message_type);
+    if !is_text || document.head.size.is_none_or(|size| size > MAX_MESSAGE as u64) {
+        return Ok(false);
+    }
+    let response = source.client.send(Outgoing::new(Method::GET, url.clone()), credential).await?;
+    successful(describe(&response))?;
+    let mut body = source.client.client.http().body(response);
+    let text = body.peek(MAX_MESSAGE).await.map_err(|error| UpstreamError::of(&source.client.label(), error.into()))?;
+    source.client.received.inc_by(text.map_or(0, |text| text.len() as u64));
+    Ok(text.is_none_or(|text| Algorithm::Sha256.digest(text) != sha256))
 }
 
 /// For fuzzing only.

@@ -11,8 +11,10 @@ use futures::future::BoxFuture;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
-use nydus_scheduler::grid::Check;
+use nydus_registry::registry::head::is_page_type;
+use nydus_scheduler::Access;
 use nydus_scheduler::port::Caller;
+use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{AuthKeys, Object};
 use url::Url;
 
@@ -28,6 +30,7 @@ use crate::mirror::config::{AuthTtl, Timeouts};
 use crate::mirror::metrics::NameLabel;
 use crate::mirror::{Config, PrepareError};
 use crate::origin::Credential;
+use crate::origin::Origin;
 use crate::status::names::MIN_SIZE;
 use crate::transfer::Driver;
 use crate::transfer::upstream::UpstreamError;
@@ -37,6 +40,8 @@ use crate::transfer::upstream::source::{FileRead, FileReader};
 const MAX_TARGETS: usize = 16_384;
 /// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
 const REPLICA_TRIES: u32 = 10;
+/// Begins the name of the files of an index.
+pub(super) const PACKAGES: &str = "packages of source ";
 
 pub(super) struct Source {
     pub(super) kind: Kind,
@@ -127,6 +132,15 @@ impl Source {
         (header.is_some() || query.is_some() || *is_lent).then(|| self.keys.caller(&parts.join(&b'\n')))
     }
 
+    /// Returns the anonymous access to the file that a document describes; none if it is not read in pieces.
+    pub(super) fn access(&self, locator: &str, document: &Document) -> Option<Access> {
+        // The hash of a package is from the index, and its host may have shown a login page.
+        let is_page = self.kind == Kind::PyPi && document.header(CONTENT_TYPE.as_str()).is_some_and(is_page_type);
+        let origin = Origin::Source { name: &self.client.name, locator }.to_string();
+        let stated = document.object().filter(|_| !is_page && origin.len() <= MAX_ORIGIN)?;
+        Some(self.driver.scopes().access(&origin, stated))
+    }
+
     /// Records what the operator calls a file: its model, its URL, or its group.
     pub(super) fn note_name(&self, locator: &str, object: Object, size: u64, is_public: bool) {
         let name = match (self.kind, hub::split(locator)) {
@@ -137,7 +151,7 @@ impl Source {
                 ),
                 false,
             ),
-            (Kind::PyPi, _) => (format!("packages of source {}", self.client.name), false),
+            (Kind::PyPi, _) => (format!("{PACKAGES}{}", self.client.name), false),
             _ if size < MIN_SIZE => (format!("small files of source {}", self.client.name), false),
             _ => (format!("{}{}", self.client.url, path::decode(locator)), true),
         };
@@ -169,8 +183,9 @@ impl Source {
             let Resolved { mut document, url, permanent } = own.resolve(&asked, &theirs).await?;
             document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
             let permanent = permanent.filter(|permanent| *permanent != asked && !document.is_failure());
-            let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| object.check() == Check::None);
-            let target = document.object().map(|object| Target { object, url, etag: etag(object) });
+            let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| !object.has_hash());
+            let access = own.access(permanent.as_ref().unwrap_or(&asked), &document);
+            let target = access.map(|Access { object, .. }| Target { object, url, etag: etag(object) });
             for locator in permanent.iter().chain([&asked]) {
                 own.set_target(own.key(&file_name(locator), &theirs), target.clone());
             }

@@ -1,6 +1,6 @@
 //! Which image, model or file a blob belongs to, as far as this node's callers have shown. Nothing but the operator's view rests on it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use nydus_rafs::{Algorithm, Digest};
@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::document::{Document, seconds_since_1970};
 use crate::cache::lock;
+use crate::origin::split_hash;
+use crate::scope::Scopes;
 use crate::transfer::Driver;
 
 pub(super) const MAX_NAMES: usize = 1024;
@@ -150,7 +152,7 @@ impl Table {
 impl Names {
     /// A caller reads a blob of a repository.
     pub(crate) fn note_blob(&self, access: &Access, size: u64) {
-        let (mut table, origin) = (lock(&self.0), &*access.origin);
+        let (mut table, origin) = (lock(&self.0), split_hash(&access.origin).0);
         table.note(key(&[origin.as_bytes()]), Rank::Repository, origin, [(access.object.0, size)]).witness =
             Some(access.by(None));
     }
@@ -169,7 +171,7 @@ impl Names {
     }
 
     /// A caller reads an index or a manifest. Returns the key of the image.
-    pub(crate) fn note_manifest(&self, origin: &str, tag: Option<&str>, bytes: &[u8]) -> Option<Key> {
+    pub(crate) fn note_manifest(&self, scopes: &Scopes, origin: &str, tag: Option<&str>, bytes: &[u8]) -> Option<Key> {
         let manifest: Manifest = serde_json::from_slice(Some(bytes).filter(|it| it.len() <= MAX_MANIFEST)?).ok()?;
         let (digest, mut table) = (Algorithm::Sha256.digest(bytes), lock(&self.0));
         let key = key(&[origin.as_bytes(), &digest.0]);
@@ -183,9 +185,11 @@ impl Names {
             Some(tag) => (Rank::Full, format!("{origin}:{tag}")),
             None => (Rank::Digest, format!("{origin}@sha256:{}", &digest.to_string()[..12])),
         };
-        let layers = manifest.layers.iter().filter_map(|layer| Some((layer.digest()?, layer.size)));
-        table.note(key, rank, &text, layers).witness =
-            Some(Access { caller: None, object: Object(digest), origin: origin.into() });
+        let layers = manifest
+            .layers
+            .iter()
+            .filter_map(|layer| Some((scopes.object(origin, Object(layer.digest()?)).0, layer.size)));
+        table.note(key, rank, &text, layers).witness = Some(scopes.access(origin, Object(digest)));
         Some(key)
     }
 
@@ -208,6 +212,12 @@ impl Names {
         recent.filter_map(|name| Some((name.key, name.witness.clone()?))).collect()
     }
 
+    /// Returns the blobs of the names that `selects` takes.
+    pub(crate) fn blobs_of(&self, selects: impl Fn(&str) -> bool) -> HashSet<Key> {
+        let table = lock(&self.0);
+        table.names.values().filter(|name| selects(&name.text)).flat_map(|name| name.blobs.keys().copied()).collect()
+    }
+
     pub(super) fn all(&self) -> Vec<Name> {
         lock(&self.0).names.values().cloned().collect()
     }
@@ -218,7 +228,7 @@ fn document_key() -> Digest {
 }
 
 impl Driver {
-    pub(super) async fn load_names(self: &Arc<Self>) {
+    pub(crate) async fn load_names(self: &Arc<Self>) {
         let saved = self.document(document_key()).await.unwrap_or_default();
         let (names, mut table): (Vec<Name>, _) =
             (serde_json::from_slice(&saved.body).unwrap_or_default(), lock(&self.names.0));
@@ -250,11 +260,11 @@ mod tests {
         let manifest = json!({"layers": [descriptor("one"), descriptor("three")]}).to_string();
         let (index, names) = (json!({"manifests": [descriptor(&manifest)]}).to_string(), Names::default());
         let listed = || names.all().iter().map(|name| (name.text.clone(), name.size())).collect::<Vec<_>>();
-        names.note_manifest("r/app", None, manifest.as_bytes());
+        names.note_manifest(&Scopes::default(), "r/app", None, manifest.as_bytes());
         assert!(listed()[0].0.starts_with("r/app@sha256:"));
         names.note_tag("r/app", &Algorithm::Sha256.digest(index.as_bytes()), "1");
         for text in [&index, &manifest] {
-            names.note_manifest("r/app", None, text.as_bytes());
+            names.note_manifest(&Scopes::default(), "r/app", None, text.as_bytes());
         }
         assert_eq!(listed(), [("r/app:1".to_owned(), 8)]);
     }

@@ -20,6 +20,7 @@ impl Driver {
     pub(crate) fn adopt(&self, blob: &StoredBlob) -> io::Result<bool> {
         let digest = blob.digest.parse::<Digest>().ok().filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
+        self.offload_copies(blob, &digest)?;
         let is_wanted = !self.is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
@@ -41,6 +42,20 @@ impl Driver {
         self.verify_now(&pin);
         self.store.report();
         Ok(false)
+    }
+
+    /// Frees the scoped copies that are whole. None is made or completed: containerd may have the blob from another registry.
+    fn offload_copies(&self, blob: &StoredBlob, digest: &Digest) -> io::Result<()> {
+        let retained = self.store.retained();
+        let copies =
+            self.store.stated().into_iter().filter(|(name, stated)| stated == digest && !retained.contains_key(name));
+        for pin in copies.filter_map(|(name, _)| self.store.held(&name)) {
+            if self.store.is_locked() && !pin.is_small() && self.verify_now(&pin) && pin.proved() {
+                let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
+                pin.adopt(blob.daemon, &sums)?;
+            }
+        }
+        Ok(())
     }
 
     /// Compares all of a blob with its digest and its sums, and returns the last piece.

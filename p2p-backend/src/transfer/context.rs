@@ -6,7 +6,8 @@ use nydus_scheduler::Access;
 use nydus_scheduler::protocol::Urgency;
 
 use super::upstream::Call;
-use crate::origin::{Credential, Origin};
+use crate::origin::{Credential, Origin, split_hash};
+use crate::scope;
 
 /// The end of an open-ended range of a blob of unknown size.
 pub(crate) const ENDLESS: u64 = u64::MAX / 2;
@@ -36,14 +37,25 @@ pub(crate) struct FetchContext {
 impl FetchContext {
     /// For an anonymous read of a blob, without options; none if the origin is malformed.
     pub(crate) fn new(access: Access) -> Option<Self> {
-        let path = Origin::parse(&access.origin).blob_path(&access.object.0)?;
+        let path = Origin::parse(&access.origin).blob_path(&scope::stated(&access.origin, access.object))?;
         let (key, manifest_types, credential, hops, no_peer, verifies, whole) = Default::default();
         let urgency = Urgency::Demand;
         Some(Self { access, key, path, manifest_types, credential, hops, no_peer, verifies, whole, urgency })
     }
 
+    /// Returns the name of the object in the cache.
     pub(crate) fn digest(&self) -> Digest {
         self.access.object.0
+    }
+
+    /// Returns the digest by which the caller and the origin know the object.
+    pub(crate) fn stated(&self) -> Digest {
+        scope::stated(&self.access.origin, self.access.object)
+    }
+
+    /// Returns the origin without the hash of a scoped object.
+    pub(crate) fn origin(&self) -> &str {
+        split_hash(&self.access.origin).0
     }
 
     pub(crate) fn registry(&self) -> &str {
@@ -56,7 +68,7 @@ impl FetchContext {
 
     /// Returns the GET of the whole.
     pub(crate) fn call(&self) -> Call<'_> {
-        let (registry, repo) = self.access.origin.split_once('/').unwrap_or_default();
+        let (registry, repo) = self.origin().split_once('/').unwrap_or_default();
         Call {
             registry,
             repo,

@@ -76,8 +76,9 @@ impl Driver {
 
     /// Lists the cached blobs.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
-        let describe = |(digest, blob, proved): (_, CachedBlob, _)| Blob {
-            digest: format!("sha256:{digest}"),
+        let stated = self.store.stated();
+        let describe = |(name, blob, proved): (_, CachedBlob, _)| Blob {
+            digest: format!("sha256:{}", stated.get(&name).unwrap_or(&name)),
             size: blob.size,
             stored_bytes: blob.cached,
             proved,

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Driver;
 use super::context::FetchContext;
-use crate::origin::Origin;
+use crate::origin::{Origin, split_hash};
+use crate::scope::{self, Scopes};
 use crate::status::host_name;
 
 /// Of one order: its blobs, and the bytes that it has fetched.
@@ -75,6 +76,24 @@ impl Order {
         (is_valid && order.bytes() <= MAX_BYTES).then_some(order)
     }
 
+    /// An order travels with the digests that its origins state, and each node applies its own scopes.
+    pub(crate) fn unscoped(mut self) -> Self {
+        for part in &mut self.parts {
+            part.digest = scope::stated(&part.origin, part.object()).0;
+            part.origin = split_hash(&part.origin).0.to_owned();
+        }
+        self
+    }
+
+    fn scoped(mut self, scopes: &Scopes) -> Self {
+        for part in &mut self.parts {
+            let access = scopes.access(split_hash(&part.origin).0, part.object());
+            part.digest = access.object.0.0;
+            part.origin = access.origin.to_string();
+        }
+        self
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
         self.parts.iter().map(Part::bytes).sum()
     }
@@ -83,7 +102,7 @@ impl Order {
 impl Driver {
     pub(super) async fn answer_order(self: Arc<Self>, from: Peer, body: &[u8]) -> Option<Bytes> {
         let outcome = match Order::decode(body) {
-            Some(order) => self.carry_out(order, |part| self.clone().accept(from, part)).await,
+            Some(order) => self.carry_out(order.scoped(self.scopes()), |part| self.clone().accept(from, part)).await,
             None => Err("it does not understand the request; check that both run the same release".into()),
         };
         serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
@@ -150,6 +169,9 @@ impl Driver {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
         let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
+        if let Origin::Registry { .. } = Origin::parse(&part.origin) {
+            pin.note_stated(context.stated());
+        }
         let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));

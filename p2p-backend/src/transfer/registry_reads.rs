@@ -81,7 +81,8 @@ impl Driver {
         let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
         let is_reachable = request.upstream == Upstream::Registry
             || has_mirrors && self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
-        let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable) else {
+        let is_permitted = self.scopes().permits(&access.origin, access.object);
+        let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
             return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
         };
         let mut first = None;

@@ -129,7 +129,7 @@ impl Driver {
     /// Returns false after a mismatch. Blocks.
     pub(super) fn verify_now(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
-        let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.digest()), pin.size());
+        let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.stated()), pin.size());
         // An interrupted check is repeated when the blob is next read.
         match pin.prove_until(|| self.stop.is_cancelled()) {
             Verdict::NotNow => {}

@@ -127,9 +127,12 @@ impl Driver {
         }
         let own = self.clone();
         self.spawn(async move {
-            while own.store.has(&digest) {
+            let store = own.store.clone();
+            let mut names = own.blocking(move || store.copies(&digest)).await;
+            names.push(digest);
+            while names.iter().any(|name| own.store.has(name)) {
+                names.iter().for_each(|name| own.store.unlink(name));
                 tokio::time::sleep(UNLINK_RETRY).await;
-                own.store.unlink(&digest);
             }
         });
     }

@@ -46,6 +46,11 @@ impl PeerHandler for Driver {
         let own = self.me.upgrade().ok_or("this node is stopping")?;
         let ((writer, queued), (connection, parts)) = (mpsc::unbounded_channel(), mpsc::channel(BUFFERED));
         tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "piece request received");
+        if !self.scopes().permits(&request.origin, request.object) {
+            tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
+            let denied = Record::Message(Frame::Denied { mask: request.mask }.encode().into());
+            return connection.try_send(Ok(denied.encode())).map(|()| parts).map_err(|error| error.to_string());
+        }
         let mut state = self.state();
         state.next += 1;
         let incoming = IncomingId(state.next);

@@ -6,7 +6,7 @@
 //! never contacted, and requests to mirrors list the hops so far.
 
 mod answer;
-mod consent;
+pub(crate) mod consent;
 mod error;
 mod link;
 mod probe;
@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
 use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
 use http::{HeaderName, HeaderValue, Method};
 use nydus_rafs::Digest;
@@ -33,6 +32,7 @@ use crate::cache::store::Store;
 use crate::mirror::config::{ANY_REGISTRY, Account, Config, ExtraConfig, canonical};
 use crate::mirror::metrics::{Metrics, NameLabel, SourceLabel};
 use crate::origin::{self, Origin};
+use crate::scope::Scopes;
 use answer::{Source, partial};
 use link::{Link, Received};
 use nydus_registry::credentials::Credential;
@@ -97,6 +97,7 @@ pub(crate) struct Upstreams {
     mirrors: Vec<Arc<Link>>,
     registries: BTreeMap<String, Arc<Link>>,
     unlisted: Option<Unlisted>,
+    pub(super) scopes: Scopes,
     /// URL scheme by registry name.
     schemes: BTreeMap<String, &'static str>,
     /// Timeout of an authorization check at a mirror.
@@ -206,6 +207,7 @@ impl Upstreams {
             registries,
             unlisted,
             schemes,
+            scopes: Scopes::new(config, extra),
             mirror_probe,
             metrics,
             traffic,
@@ -290,7 +292,7 @@ impl Upstreams {
         let mut body = link.client.http().body(answer);
         // A file of a source is admitted by its front end.
         let is_check = call.authorizes && part.is_some() && link.files.get().is_none();
-        if is_check && status == StatusCode::OK && no_blob(&headers).is_none() {
+        if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
             let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
             consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         }

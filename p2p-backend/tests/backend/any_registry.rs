@@ -20,13 +20,18 @@ const PUBLIC: &str = "203.0.113.7";
 
 /// Returns a CA in the process that has the namespace; else runs the test `name` in one.
 async fn isolated(name: &str) -> Option<Authority> {
+    isolated_at(&format!("any_registry::{name}")).await
+}
+
+/// The same for a test of any module.
+pub(crate) async fn isolated_at(path: &str) -> Option<Authority> {
     let authority = Authority::new()?;
     if child::is_child() {
         resolve_to(PUBLIC);
         return Some(authority);
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
-    match child::run_in_network(&format!("any_registry::{name}"), hosts.path(), PUBLIC).await {
+    match child::run_in_network(path, hosts.path(), PUBLIC).await {
         Some(output) => child::succeeded(&output),
         None => needs::skip("a network namespace"),
     }
@@ -151,7 +156,7 @@ async fn home_node_reads_only_what_it_may() {
         let was_asked = |number: u8| {
             let path = format!("{}?ns={registry}", blob("a", &[number]));
             assert_eq!(ask(&reader.listen, "GET", &path, "Range: bytes=1-20000000\r\n").unwrap().1.len(), 20_000_000);
-            other.log().contains("`*` covers only HTTPS")
+            other.log().contains("this node keeps that origin in a scope")
         };
         assert!(registry != "inner.test" || (0..32).any(was_asked));
         assert_eq!(other.metric("nydus_p2p_source_bytes_total{source=\"registry\"}"), 0);

@@ -51,7 +51,7 @@ pub(crate) async fn run_in_network(name: &str, hosts: &Path, address: &str) -> O
 }
 
 async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) -> Output {
-    command.args(["--exact", name, "--nocapture"]).env(MARK, "1");
+    command.args(["--exact", name, "--nocapture", "--include-ignored"]).env(MARK, "1");
     for proxy in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
         command.env_remove(proxy).env_remove(proxy.to_ascii_lowercase());
     }

@@ -28,6 +28,7 @@ mod proxies;
 mod reader;
 mod registry;
 mod released;
+mod rights;
 mod routes;
 mod security;
 mod server;

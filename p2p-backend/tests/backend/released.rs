@@ -59,6 +59,15 @@ fn first_release_messages_are_unchanged() {
     assert_eq!(recorded.collect::<Vec<_>>(), records_and_homes());
 }
 
+#[test]
+fn released_notice_of_a_public_blob_is_not_final() {
+    let frame = Frame::Public { size: 12_345, lasts: 3600 };
+    let mut recorded = include_str!("released.hex").lines().map(|line| hex::decode(line).unwrap());
+    let released = recorded.find(|message| Frame::decode(message).as_ref() == Ok(&frame)).unwrap();
+    assert!(!frame.is_final_in(&released));
+    assert!(frame.is_final_in(&frame.encode()));
+}
+
 /// Returns the records of a signed piece, and the first bytes of the home nodes of eight groups among twenty members.
 fn records_and_homes() -> [Vec<u8>; 3] {
     let signed = SignedAttestation::sign(&Identity::from_seed([1; 32]), &Digest([7; 32]), 21, [5; 32]);

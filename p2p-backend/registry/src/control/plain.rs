@@ -2,7 +2,7 @@
 //!
 //! | request | body | response |
 //! | --- | --- | --- |
-//! | `POST /indexes/find` | [`Layers`] | a [`Claim`] or `null` for each |
+//! | `POST /indexes/find` | [`Layers`] | a [`Claim`] or `null` for each. A pull adds `?registry=HOST` |
 //! | `GET /indexes/content/START/END` | a [`Claim`] | these bytes of the index; the caller checks its sha256 |
 //! | `PUT /indexes/LAYER/DIFF_ID/SHA256/SIZE` | the index that this node has built | 204 |
 //! | `POST /indexes/refute` | a [`Claim`] | 204 |

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::grid::Object;
 use crate::port::{Command, ReaderId, Verdict};
 use crate::protocol::Origin;
+use crate::registries::repository;
 use crate::time::Time;
 
 #[derive(Debug, Default)]
@@ -55,11 +56,11 @@ impl PendingChecks {
 
     pub(crate) fn note_public(&mut self, origin: &Origin, until: Time, now: Time) {
         self.public_origins.retain(|_, until| *until > now);
-        self.public_origins.insert(origin.clone(), until);
+        self.public_origins.insert(repository(origin).into(), until);
     }
 
     pub(crate) fn seems_public(&self, origin: &Origin, now: Time) -> bool {
-        self.public_origins.get(origin).is_some_and(|until| *until > now)
+        self.public_origins.get(repository(origin)).is_some_and(|until| *until > now)
     }
 
     pub(crate) fn defer(&mut self, access: Access) {
@@ -70,7 +71,7 @@ impl PendingChecks {
     pub(crate) fn run_deferred(&mut self, cx: &mut Context, object: Object, failed: bool) {
         self.deferred.retain(|access| {
             if access.object == object && self.waiting.contains_key(access) {
-                self.public_origins.retain(|origin, _| !failed || *origin != access.origin);
+                self.public_origins.retain(|origin, _| !failed || **origin != *repository(&access.origin));
                 cx.emit(Command::Check { access: access.clone() });
             }
             access.object != object

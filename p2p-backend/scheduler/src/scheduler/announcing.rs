@@ -167,9 +167,12 @@ impl Scheduler {
         if !self.tombstones.insert(object, lasts, self.cx.now) {
             return;
         }
-        let downloads: Vec<Place> = self.downloads.within(object, ..).map(|(at, _)| at).collect();
-        downloads.into_iter().for_each(|at| self.fail(at, Failure::Forgotten));
-        self.withdraw(object);
+        let copies = self.catalog.objects().into_iter().filter(|other| other.is_copy_of(&object.0));
+        for object in copies.chain([object]) {
+            let downloads: Vec<Place> = self.downloads.within(object, ..).map(|(at, _)| at).collect();
+            downloads.into_iter().for_each(|at| self.fail(at, Failure::Forgotten));
+            self.withdraw(object);
+        }
         self.announcements.plan_summary(&mut self.cx);
         let pause = self.cx.config.summary;
         self.tombstones.repeat_within(&mut self.cx, pause);

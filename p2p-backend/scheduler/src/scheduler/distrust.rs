@@ -64,7 +64,8 @@ impl Scheduler {
     pub(super) fn size_confirmed(&mut self, object: Object, size: u64) {
         let before = std::mem::replace(&mut self.track(object).size, BlobSize::Confirmed(size));
         if let Some(claim) = before.claim().filter(|claim| claim.bytes != size) {
-            if let Some(peer) = claim.by {
+            // The origin of a scoped object may have told the peer that size.
+            if let Some(peer) = claim.by.filter(|_| !object.is_scoped()) {
                 self.quarantine(peer, Misbehavior::Size, object.at(0));
             }
             self.auth.revoke_claimed(object);

@@ -2,7 +2,7 @@
 //!
 //! An offloaded piece stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
 //! nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in nydusd's place.
-//! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums.
+//! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums. For a scoped blob its sha256 follows.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,6 +11,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use nydus_rafs::Digest;
 use nydus_registry::offload::{Listing, Name, Request};
 use nydus_registry::{input, private};
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,8 @@ const _: () = assert!(PIECE == nydus_registry::offload::PIECE);
 #[derive(Debug, Default)]
 pub(super) struct Offload {
     saved: Saved,
+    /// By which nydusd, containerd and the operator know a scoped blob.
+    sha256: Option<Digest>,
     /// The file is out of date.
     is_dirty: bool,
     /// That of the last listing, unless the blob has gained pieces since.
@@ -63,6 +66,19 @@ impl Blob {
         }
     }
 
+    /// Records the digest by which a caller has asked for the blob.
+    pub(crate) fn note_stated(&self, digest: Digest) {
+        if digest != self.digest {
+            let offload = &mut *lock(&self.offload);
+            offload.is_dirty |= offload.sha256.replace(digest).is_none() && !self.is_small();
+        }
+    }
+
+    /// Returns that digest, or else its name.
+    pub(crate) fn stated(&self) -> Digest {
+        lock(&self.offload).sha256.unwrap_or(self.digest)
+    }
+
     pub(crate) fn has_daemon(&self) -> bool {
         lock(&self.offload).saved.daemon.is_some()
     }
@@ -82,24 +98,27 @@ impl Blob {
 
     pub(super) fn load_offload(&self) {
         let bytes = input::read(&self.files.dir.file(&self.digest, "offload"), input::MAX_STATE);
-        if let Some(mut saved) = bytes.ok().and_then(|bytes| postcard::from_bytes::<Saved>(&bytes).ok()) {
+        if let Ok((mut saved, rest)) = postcard::take_from_bytes::<Saved>(&bytes.unwrap_or_default()) {
             saved.pieces.retain(|piece| self.ready(*piece).is_some());
-            lock(&self.offload).saved = saved;
+            let offload = &mut *lock(&self.offload);
+            offload.saved = saved;
+            offload.sha256 = rest.try_into().ok().map(Digest);
         }
     }
 
     pub(super) fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = lock(&self.offload).saved.daemon.ok_or(io::ErrorKind::NotFound)?;
-        let bytes = daemon.ask(&Request::Read { blob: self.digest.to_string(), piece, sum })?;
+        let bytes = daemon.ask(&Request::Read { blob: self.stated().to_string(), piece, sum })?;
         if bytes.len() as u64 == self.length(piece) { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// Follows nydusd's cache if the blob is quiet at `now`. `gone` gets the pieces that became absent. Blocks.
     pub(in crate::cache) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
+        let blob = self.stated().to_string();
         let is_quiet = self.summary().last_read + QUIET <= now;
         let mut offload = lock(&self.offload);
         let due = offload.saved.daemon.filter(|_| is_quiet && offload.asked + QUIET <= now);
-        let request = Request::List { blob: self.digest.to_string(), unless_version: offload.version };
+        let request = Request::List { blob, unless_version: offload.version };
         offload.asked = if due.is_some() { now } else { offload.asked };
         drop(offload);
         let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
@@ -191,7 +210,8 @@ impl Blob {
         if !std::mem::take(&mut offload.is_dirty) {
             return Ok(());
         }
-        let bytes = postcard::to_allocvec(&offload.saved).expect("numbers can be encoded");
+        let mut bytes = postcard::to_allocvec(&offload.saved).expect("numbers can be encoded");
+        bytes.extend(offload.sha256.iter().flat_map(|sha256| sha256.0));
         drop(offload);
         let written = private::write(&self.files.dir.file(&self.digest, "offload"), bytes);
         written.inspect_err(|_| lock(&self.offload).is_dirty = true)

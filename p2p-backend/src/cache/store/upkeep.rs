@@ -60,8 +60,13 @@ impl Store {
     /// Offloads quiet blobs to nydusd, and drops the pieces that it no longer has. Blocks.
     pub(crate) fn follow_daemons(&self) {
         let now = self.dir.now();
-        let blobs: Vec<_> =
-            self.index().awake.values().filter(|blob| blob.is_large() || blob.has_daemon()).cloned().collect();
+        let blobs: Vec<_> = self
+            .index()
+            .awake
+            .values()
+            .filter(|blob| blob.is_large() || blob.has_daemon() || blob.stated() != blob.digest())
+            .cloned()
+            .collect();
         // nydusd may evict its copy.
         for blob in blobs.iter().filter(|blob| self.is_locked() && !self.retained().contains_key(&blob.digest())) {
             blob.follow_daemon(now, |gone| self.notify(blob.digest(), gone.to_vec()));

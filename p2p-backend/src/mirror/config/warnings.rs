@@ -19,7 +19,7 @@ pub(crate) fn warnings(config: &Config, extra: &ExtraConfig) -> Vec<String> {
     let others = [
         (
             config.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
-            "with the registry `*`, a caller that runs a registry can read any cached blob whose digest it knows; list the registries instead",
+            "with the registry `*`, a caller can have the nodes read and cache from any public host, which evicts other data; list the registries instead",
         ),
         (
             config.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
@@ -55,7 +55,7 @@ mod tests {
             ("[[registry]]\nname = 'r.example'\nskip_verify = true", "NOT verified for r.example"),
             ("[[mirror]]\nurl = 'https://m'\nskip_verify = true", "NOT verified for https://m "),
             ("[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'https://s'\nskip_verify = true", "for source s "),
-            ("[[registry]]\nname = '*'", "any cached blob"),
+            ("[[registry]]\nname = '*'", "any public host"),
             ("[swarm]\ntls = false", "swarm.tls"),
             (lent, "proxy.username"),
             ("[[proxy.rule]]\nregex = '.*'", "configured hosts"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
@@ -27,8 +27,13 @@ pub(super) fn routes(collections: Arc<Collections>) -> Router {
         .with_state(collections)
 }
 
-async fn find(State(own): Own, body: Bytes) -> Reply {
-    Ok(Json(own.find_indexes(&parse(&body)?).await?).into_response())
+#[derive(serde::Deserialize)]
+struct Pull {
+    registry: Option<String>,
+}
+
+async fn find(State(own): Own, Query(pull): Query<Pull>, body: Bytes) -> Reply {
+    Ok(Json(own.find_indexes(&parse(&body)?, pull.registry.as_deref()).await?).into_response())
 }
 
 async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut request: Parts, body: Bytes) -> Reply {

@@ -2,7 +2,7 @@
 //!
 //! Only a final answer does. A redirect does not: some registries redirect every request, and others redirect to a login page.
 
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, RANGE};
 use http::{HeaderMap, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::http::Body;
@@ -11,7 +11,7 @@ use nydus_registry::registry::{Call, Client, RegistryError};
 
 const CONTENT_DIGEST: &str = "docker-content-digest";
 /// A body up to this size may be a message in place of the content, and is compared with the digest.
-const MAX_MESSAGE: usize = 64 << 10;
+pub(crate) const MAX_MESSAGE: usize = 64 << 10;
 
 /// The caller may read the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl Consent {
     /// Reads the answer to a HEAD request for `path`; none if only a GET can tell.
     pub(super) fn of_head(path: &str, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
         let names_content = headers.contains_key(CONTENT_DIGEST);
-        if status != StatusCode::OK || is_page(headers) || (is_message(headers) && !names_content) {
+        if status != StatusCode::OK || may_be_message(headers) {
             return None;
         }
         match length(headers) {
@@ -51,16 +51,22 @@ impl Consent {
             return Err(malformed("with a web page"));
         }
         let mut body = client.http().body(answer);
-        if status == StatusCode::OK {
+        if is_whole(status, &headers) {
             return Self::of_whole(path, &headers, &mut body).await;
         }
         let (_, size) = content_range(&headers).ok_or_else(|| malformed("with 206 but without `Content-Range`"))?;
         // A body that was read leaves the connection open.
         body.peek(1).await?;
+        if is_message(&headers) && size.is_some_and(|size| size <= MAX_MESSAGE as u64) {
+            let mut all = request.clone();
+            all.headers.remove(RANGE);
+            let answer = Box::pin(client.fetch(&all)).await?;
+            return Self::of_whole(path, &answer.headers().clone(), &mut client.http().body(answer)).await;
+        }
         Ok(Self { size })
     }
 
-    /// Reads an answer that has all of the content in place of a range. `body` keeps its bytes.
+    /// Reads an answer that has all of the content. `body` keeps its bytes.
     pub(super) async fn of_whole(path: &str, headers: &HeaderMap, body: &mut Body) -> Result<Self, RegistryError> {
         let size = length(headers);
         if size.is_some_and(|size| size > MAX_MESSAGE as u64) {
@@ -77,6 +83,17 @@ impl Consent {
     }
 }
 
+/// Whether the answer to a range is to be checked as a whole: it ignores the range, or is all of what may be a message.
+pub(super) fn is_whole(status: StatusCode, headers: &HeaderMap) -> bool {
+    let has_all = content_range(headers).is_some_and(|(range, size)| range.start == 0 && size == Some(range.end));
+    status == StatusCode::OK || (has_all && is_message(headers))
+}
+
+/// Whether only the body of a success can show that it is the content.
+pub(crate) fn may_be_message(headers: &HeaderMap) -> bool {
+    is_page(headers) || (is_message(headers) && !headers.contains_key(CONTENT_DIGEST))
+}
+
 /// Whether `bytes` have the digest with which `path` ends.
 fn is_content(path: &str, bytes: &[u8]) -> bool {
     let digest = path.rsplit_once("/sha256:").and_then(|(_, hex)| hex.parse::<Digest>().ok());
@@ -84,9 +101,13 @@ fn is_content(path: &str, bytes: &[u8]) -> bool {
 }
 
 /// Whether the body has a type in which servers write errors. The configuration of an image may have one too.
-fn is_message(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE).map(|kind| kind.as_bytes().to_ascii_lowercase()).unwrap_or_default();
-    ["text/", "application/json", "application/problem", "application/xml"]
+pub(super) fn is_message(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_message_type)
+}
+
+pub(crate) fn is_message_type(kind: &str) -> bool {
+    let kind = kind.to_ascii_lowercase();
+    ["text/", "application/json", "application/problem", "application/xml", "application/xhtml"]
         .iter()
-        .any(|prefix| kind.starts_with(prefix.as_bytes()))
+        .any(|prefix| kind.starts_with(prefix))
 }

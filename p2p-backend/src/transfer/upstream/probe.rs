@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Method, StatusCode};
 use nydus_registry::registry::head::{CONFIRM, content_range, is_page, length};
-use nydus_registry::registry::{AuthIdentity, RegistryError, is_redirect};
+use nydus_registry::registry::{RegistryError, is_redirect};
 use nydus_scheduler::port::Upstream;
 
-use super::consent::Consent;
+use super::consent::{Consent, is_message};
 use super::link::Link;
 use super::{Call, UpstreamError, Upstreams};
 
@@ -39,7 +39,8 @@ impl Upstreams {
         };
         let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
         let answer = async {
-            if call.blob.is_none() {
+            // Only its headers tell what a tag names.
+            if !call.path.contains("/sha256:") {
                 let answer = self.follow(link, &self.request(Upstream::Registry, link, &head).await?).await?;
                 return Ok(
                     (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
@@ -47,6 +48,19 @@ impl Upstreams {
             }
             let consent = Box::pin(self.consent(Upstream::Registry, link, &head)).await?;
             Ok(Some(consent.size.map(|size| (CONTENT_LENGTH, size.into())).into_iter().collect()))
+        };
+        Anonymous::of(answer.await, call.path)
+    }
+
+    /// The same for a manifest, which the registry must deliver with these bytes.
+    pub(crate) async fn get_anonymously(&self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
+        let Ok(link) = &self.link(Upstream::Registry, call.registry) else { return Anonymous::Refused };
+        let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
+        let answer = async {
+            let answer = self.follow(link, &self.request(Upstream::Registry, link, &get).await?).await?;
+            let headers = answer.headers().clone();
+            let mut body = link.client.http().body(answer);
+            Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
         };
         Anonymous::of(answer.await, call.path)
     }
@@ -95,20 +109,28 @@ impl Upstreams {
     async fn probe_at(&self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
         let link = &*self.link(via, call.registry)?;
         let no_size = || UpstreamError::Unsized { by: link.name.clone() };
-        match self.stated_size(via, call).await?.or(call.size) {
-            Some(size) => return Ok(size),
-            // Such a registry may answer a range with the whole blob, which a peer is to take.
-            None if !call.takes_all => return Err(no_size()),
-            None => {}
+        // A registry that ignores ranges answers the GET with the whole blob, which `send` keeps.
+        let keeps_whole = call.takes_all && call.size.is_none() && call.blob.is_some();
+        if keeps_whole && let Some(size) = self.learn_size(via, link, call).await? {
+            return Ok(size);
         }
-        let answer = self.send(via, &first_byte(call)).await?;
-        let size = match answer.status {
-            _ if is_page(&answer.headers) => return Err(link.invalid("answers with a web page")),
-            StatusCode::PARTIAL_CONTENT => content_range(&answer.headers).and_then(|(_, total)| total),
-            StatusCode::OK => length(&answer.headers),
-            _ => None,
+        self.stated_size(via, call).await?.or(call.size).ok_or_else(no_size)
+    }
+
+    /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
+    async fn learn_size(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let head = self.head(via, link, call).await;
+        let head = head.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let size = head.and_then(|consent| consent.size);
+        if size.is_some() {
+            return Ok(size);
+        }
+        let answer = match self.send(via, &first_byte(call)).await {
+            Err(UpstreamError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => return Ok(None),
+            answer => answer?,
         };
-        size.ok_or_else(no_size)
+        let is_plain = answer.status == StatusCode::PARTIAL_CONTENT && !is_message(&answer.headers);
+        Ok(content_range(&answer.headers).and_then(|(_, total)| total).filter(|_| is_plain))
     }
 
     /// Fails unless the upstream consents.
@@ -122,8 +144,7 @@ impl Upstreams {
 
     /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
     async fn consent(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
-        let is_redirected = call.blob.is_some() && link.redirects.load(Ordering::Relaxed);
-        if !is_redirected && let Some(consent) = self.head(via, link, call).await? {
+        if let Some(consent) = self.head(via, link, call).await? {
             return Ok(consent);
         }
         Consent::of_first_byte(&link.client, &self.request(via, link, &first_byte(call)).await?).await
@@ -131,6 +152,9 @@ impl Upstreams {
 
     /// Sends HEAD without following redirects; none if the answer is inconclusive.
     async fn head(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
+        if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let head = Call { method: Method::HEAD, range: None, ..call.clone() };
         let answer = link.client.call(&self.request(via, link, &head).await?).await?;
         let status = answer.status();

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use super::manifest::Pulled;
 use super::stack::{Layer, Staged};
 use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, check_readable};
-use crate::labels::Labels;
+use crate::labels::{self, Labels};
 
 /// The transfer of an image's indexes may take this long, and a second for each [`MIN_RATE`] bytes.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +25,8 @@ impl PlainImages {
             return Ok(None);
         }
         let digests = pulled.layers[..pulled.plain].iter().map(|layer| layer.digest.clone()).collect();
-        let claims = self.mirror.find(digests, true).await?;
+        let reference = labels::reference(labels).context("its labels name no image")?;
+        let claims = self.mirror.find_for_pull(digests, reference.registry()).await?;
         // The diff IDs give the chain ID that containerd asks for.
         let claimed = |(layer, claim): (&Layer, Option<_>)| {
             let layer = Layer { claim, ..layer.clone() };

@@ -1,0 +1,61 @@
+//! Gives cached blobs other names, before anything reads them.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use nydus_rafs::Digest;
+use nydus_registry::private;
+
+use super::Store;
+use crate::cache::blob::Blob;
+use crate::cache::files::allocated;
+use crate::cache::index::Summary;
+use crate::cache::map::Map;
+use crate::cache::pieces::Sum;
+
+impl Store {
+    /// Moves a blob that is whole on this disk to `names`, which are not in use and state the same hash. Returns whether it did. Blocks.
+    pub(crate) fn rename(&self, digest: &Digest, names: &[Digest]) -> io::Result<bool> {
+        let Some(((last, others), (summary, sums))) = names.split_last().zip(self.whole(digest)) else {
+            return Ok(false);
+        };
+        let data = self.dir.file(digest, "data");
+        for name in others {
+            std::fs::copy(&data, self.dir.file(name, "data"))?;
+            self.take_in(*name, summary, &sums)?;
+        }
+        std::fs::rename(&data, self.dir.file(last, "data"))?;
+        self.unlink(digest);
+        self.take_in(*last, summary, &sums).map(|()| true)
+    }
+
+    /// A sleeping blob has no sums: it is checked when it wakes.
+    fn whole(&self, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> {
+        if let Some(asleep) = self.index().asleep.get(digest) {
+            return Some((*asleep, Vec::new()));
+        }
+        let pin = self.held(digest).filter(|pin| pin.proved() && !pin.has_daemon())?;
+        Some((pin.summary(), pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect()))
+    }
+
+    /// Enters a data file into the index.
+    fn take_in(&self, name: Digest, mut summary: Summary, sums: &[Option<Sum>]) -> io::Result<()> {
+        summary.allocated = allocated(&self.dir.file(&name, "data"));
+        if sums.is_empty() {
+            self.dir.cached.fetch_add(summary.size, Ordering::Relaxed);
+            self.dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);
+            self.index().asleep.insert(name, summary);
+            return Ok(());
+        }
+        let path = self.dir.file(&name, "pieces");
+        let map = private::options().write(true).create(true).truncate(true).open(&path)?;
+        Map::create(&map, &name, summary.size)?;
+        (0..).zip(sums).try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
+        Map::seal(&map, sums)?;
+        summary.allocated += allocated(&path);
+        let blob = Blob::reopen(&self.dir, name, summary).ok_or_else(|| io::Error::other("its map is unreadable"))?;
+        self.index().awake.insert(name, Arc::new(blob));
+        Ok(())
+    }
+}
