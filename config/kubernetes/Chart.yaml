@@ -5,4 +5,3 @@ type: application
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.27.0-0"
-home: https://github.com/shoal-project/shoal
