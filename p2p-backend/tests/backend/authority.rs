@@ -30,11 +30,10 @@ impl Authority {
         std::fs::write(dir.path().join("names"), names).unwrap();
         let made = run(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-        ) && run(
-            "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key -out server.csr -subj /CN=server",
-        ) && run(
-            "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.pem",
-        );
+        ) && run("req -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=server")
+            && run(
+                "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.pem",
+            );
         if !made {
             needs::skip("an `openssl` that creates certificates");
         }
