@@ -103,7 +103,18 @@ pub fn report(error: &dyn Error) -> String {
     causes(error).join(": ")
 }
 
-/// Escapes the characters that begin a line or move a terminal's cursor.
+/// Whether a character moves the cursor, begins a line or changes the direction of text.
+pub fn is_unsafe(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes the [unsafe](is_unsafe) characters of a text for a terminal, and keeps its lines.
+pub fn printable(text: &str) -> String {
+    text.split('\n').map(|line| escape(line, false)).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes the [unsafe](is_unsafe) characters, but for tabs.
 fn escape(text: &str, colors: bool) -> String {
     let is_color = |after: &str| {
         let code =
@@ -115,7 +126,7 @@ fn escape(text: &str, colors: bool) -> String {
         match c {
             '\t' => line.push(c),
             '\x1b' if colors && is_color(&text[at + 1..]) => line.push(c),
-            _ if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') => line.extend(c.escape_default()),
+            _ if is_unsafe(c) => line.extend(c.escape_default()),
             _ => line.push(c),
         }
     }
@@ -130,7 +141,7 @@ pub struct OneLine<W> {
 }
 
 impl<W: Write> OneLine<W> {
-    /// Escapes all control characters.
+    /// Escapes all control characters and direction marks.
     pub fn new(out: W) -> Self {
         Self::with_colors(out, false)
     }
@@ -211,6 +222,21 @@ mod tests {
         let chain = ["starting", "file: gone\nERROR x", "gone\nERROR x", "disk"];
         let error = chain.into_iter().rev().fold(None, |source, text| Some(Link(text, source).into()));
         assert_eq!(report(&*error.unwrap()), r"starting: file: gone\nERROR x: disk");
+    }
+
+    #[test]
+    fn direction_marks_are_escaped() {
+        for mark in
+            "\u{61c}\u{200e}\u{200f}\u{202a}\u{202b}\u{202c}\u{202d}\u{202e}\u{2066}\u{2067}\u{2068}\u{2069}".chars()
+        {
+            let text = format!("é{mark}\n");
+            let expected = format!("é{}\n", mark.escape_unicode());
+            let mut log = Vec::new();
+            OneLine::new(&mut log).write_all(text.as_bytes()).unwrap();
+            assert_eq!(log, expected.as_bytes());
+            assert_eq!(printable(&text), expected);
+            assert_eq!(report(&io::Error::other(text)), expected.trim_end());
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(crate) async fn create(kubeconfig: &Path, node: &str, reason: &str, message:
         },
         type_: named("Warning"),
         reason: named(reason),
-        message: Some(message.chars().take(MAX_MESSAGE).collect()),
+        message: Some(text::printable(message).chars().take(MAX_MESSAGE).collect()),
         source: Some(EventSource { component: named("nydus-snapshotter"), host: named(node) }),
         count: Some(1),
         first_timestamp: now.clone(),

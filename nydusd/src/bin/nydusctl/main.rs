@@ -129,10 +129,10 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
 }
 
-/// Prints a line. Exits quietly on a broken pipe.
+/// Prints lines of text or JSON. Exits quietly on a broken pipe.
 fn print(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
+    match writeln!(out, "{}", cache::terminal::escape_as_json(text)).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
         other => Ok(other?),
     }

@@ -6,7 +6,7 @@ macro_rules! say {
     ($($text:tt)*) => {{
         use std::io::Write as _;
         if !cfg!(test) {
-            drop(writeln!(std::io::stdout(), $($text)*));
+            drop(writeln!(std::io::stdout(), "{}", $crate::text::printable(&format!($($text)*))));
         }
     }};
 }

@@ -2,13 +2,8 @@
 
 use std::io::{self, Write as _};
 
+use nydus_registry::text::is_unsafe;
 use serde_json::Value;
-
-/// Whether a character moves the cursor, begins a line or changes the direction of text.
-fn is_unsafe(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
 
 fn replace(text: &str, escape: impl Fn(char) -> String) -> String {
     text.chars().map(|c| if is_unsafe(c) { escape(c) } else { c.to_string() }).collect()
@@ -21,7 +16,12 @@ pub(crate) fn escape(text: &str) -> String {
 
 /// JSON itself requires escapes only below U+0020.
 pub(crate) fn json(value: &Value) -> String {
-    replace(&value.to_string(), |c| format!("\\u{:04x}", u32::from(c)))
+    escape_as_json(&value.to_string())
+}
+
+/// Escapes the same characters within each line, so that JSON stays valid.
+pub(crate) fn escape_as_json(text: &str) -> String {
+    replace(text, |c| if matches!(c, '\n' | '\t') { c.to_string() } else { format!("\\u{:04x}", u32::from(c)) })
 }
 
 /// Aligns the cells of rows, those of the columns `right` to the right.
