@@ -9,6 +9,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, bail, ensure};
+use nydus_registry::control::collections::check_title;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
@@ -61,6 +62,8 @@ impl Group {
                 .with_context(|| format!("{part} has an impossible size: push the artifact again"))?;
             if let Content::File(entry) = &part.content {
                 paths.claim(entry, &Arc::from(layer.digest.as_str())).with_context(|| layer.to_string())?;
+                let titled = entry.name().split('/').filter(|name| *name != ".").try_for_each(check_title);
+                titled.map_err(anyhow::Error::msg).with_context(|| layer.to_string())?;
             }
             parts.push(part);
         }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
+use nydus_registry::control::collections::check_title;
 use nydus_registry::registry::{Access, Call, Client, MAX_MANIFEST};
 use nydus_registry::text;
 use nydus_scheduler::Object;
@@ -256,7 +257,9 @@ impl Collections {
             .collect::<Option<Result<_, Error>>>()
             .filter(|_| !is_image)
         {
-            return Listing::new(address, repo, Shape::Directory, files?);
+            let listing = Listing::new(address, repo, Shape::Directory, files?)?;
+            listing.files.iter().try_for_each(|file| check_title(&file.path)).map_err(Error::Invalid)?;
+            return Ok(listing);
         }
         let bootstrap = layers
             .iter()

@@ -1,5 +1,6 @@
 //! Paths below a source, in one spelling: all nodes then name a file alike, and no path leads out of the source.
 
+use nydus_registry::control::collections::is_unambiguous;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use url::Url;
 
@@ -10,10 +11,8 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 pub(crate) fn canonical(path: &str) -> Option<String> {
     let segment = |segment| {
         let plain: Vec<u8> = percent_decode_str(segment).collect();
-        // Some servers decode `%2F` first, take `\` for a slash, or cut a segment at `;`.
-        let is_step = |part: &[u8]| matches!(part.split(|byte| *byte == b';').next(), Some(b"." | b".."));
-        let is_odd = plain.iter().any(|byte| byte.is_ascii_control() || *byte == b'\\');
-        (!is_odd && !plain.split(|byte| *byte == b'/').any(is_step)).then(|| encode(&plain))
+        // Some servers decode `%2F` first.
+        is_unambiguous(&plain).then(|| encode(&plain))
     };
     Some(path.split('/').map(segment).collect::<Option<Vec<_>>>()?.join("/"))
 }

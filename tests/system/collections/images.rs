@@ -208,7 +208,7 @@ async fn private_model_pack_is_image() -> Result<()> {
         return Ok(());
     }
     let (mut site, mut files) = (Site::new("model-pack")?, model(7, 3 * MIB));
-    files.push(("line\nbreak".into(), Content::of("x")));
+    files.push(("two wörds".into(), Content::of("x")));
     let (registry, authority) = (StaticRegistry::start().await?, Authority::generate(&site.scratch.dir("ca")?)?);
     let (proxy, repository) = (AuthProxy::start(&registry.host, &authority).await?, registry.repository("team/m"));
     let serve = |tag, kind: &str, files: &[(String, Content)]| {
@@ -227,6 +227,8 @@ async fn private_model_pack_is_image() -> Result<()> {
     };
     serve("1", "raw", &files);
     serve("tar", "tar", &files[1..2]);
+    let odd = [("line", "line\nbreak"), ("escape", "a\x1b[2J"), ("backslash", "..\\a"), ("step", "..;/a")];
+    odd.iter().for_each(|&(tag, title)| serve(tag, "raw", &[(title.into(), Content::of("x"))]));
     serve("up", "raw", &[("../a".into(), Content::of("x"))]);
     let [mut node] =
         site.cluster([&format!("[[registry]]\nname = {:?}\nca_files = [{:?}]", proxy.host, authority.ca())])?;
@@ -241,6 +243,10 @@ async fn private_model_pack_is_image() -> Result<()> {
     std::fs::write(node.dir.join("config.json"), proxy.docker_config())?;
     node.run(&["get", &url("1")])?;
     ensure_tree(&node.dir.join("m"), &files)?;
+    for (tag, _) in odd {
+        node.refuses(&["get", &url(tag)], "a backslash or a control character")?;
+        node.refuses(&["image", &url(tag)], "a backslash or a control character")?;
+    }
     node.refuses(&["image", &url("tar")], "nydusify convert")?;
     node.refuses(&["image", &url("up")], "without `.` and `..`")
 }

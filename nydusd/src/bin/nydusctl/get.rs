@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_rafs::{Digest, Sha256};
-use nydus_registry::control::collections::{File, Listing, Named, Status, check_paths};
+use nydus_registry::control::collections::{File, Listing, Named, Status, check_paths, check_title};
 use nydus_registry::space::Size;
 use serde_json::json;
 
@@ -65,6 +65,10 @@ pub(super) async fn run(Options { url, output, digest, login, place }: Options, 
     check_paths(listing.files.iter().map(|file| &*file.path))
         .and(check_paths([&*listing.name]))
         .map_err(anyhow::Error::msg)?;
+    // A mirror of an earlier release passes any title on.
+    if listing.url.starts_with("oci://") {
+        listing.files.iter().try_for_each(|file| check_title(&file.path)).map_err(anyhow::Error::msg)?;
+    }
     let stated = listing.files.first().and_then(|file| file.sha256.clone());
     let mismatch =
         |found: &str, wanted: Digest| format!("{} has sha256:{found}, and --digest is sha256:{wanted}", listing.url);

@@ -78,6 +78,21 @@ pub fn check_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<(), S
     files.intersection(&parents).next().map_or(Ok(()), |path| Err(format!("{path:?} is both a file and a directory")))
 }
 
+/// Whether no program takes a path, which is not encoded, for another one: some take `\` for a slash, or cut a name at `;`.
+pub fn is_unambiguous(path: &[u8]) -> bool {
+    let is_step = |name: &[u8]| matches!(name.split(|byte| *byte == b';').next(), Some(b"." | b".."));
+    let is_odd = |byte: &u8| byte.is_ascii_control() || *byte == b'\\';
+    !path.iter().any(is_odd) && !path.split(|byte| *byte == b'/').any(is_step)
+}
+
+/// Refuses a title in an artifact that a hub's file could not have as its name.
+pub fn check_title(title: &str) -> Result<(), String> {
+    if is_unambiguous(title.as_bytes()) {
+        return Ok(());
+    }
+    Err(format!("the name {title:?} has `.`, `..`, a backslash or a control character; push the file under another"))
+}
+
 /// The bytes of a listing that this node has, by where they came from since the mirror's start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {

@@ -302,6 +302,8 @@ async fn bad_artifacts_and_flags_are_refused() -> Result<()> {
         (raw("a/../../up", "x"), "contains `..`"),
         (raw("/etc/passwd", "x"), "is absolute"),
         (raw("a\nb", "x"), r#""a\nb" contains a control character"#),
+        (raw("..\\up", "x"), "a backslash"),
+        (raw("..;/up", "x"), r#"the name "..;" has"#),
         (raw("dir/.wh.taken", "x"), "whiteout"),
         (raw(&"n".repeat(256), "x"), "too long"),
         (raw(".", "x"), "no file name"),
