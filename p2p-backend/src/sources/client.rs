@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_registry::input;
 use nydus_registry::registry::head::{content_range, length};
@@ -190,7 +190,11 @@ impl SourceClient {
                 Some(redirect) => Box::pin(http.after_redirect(redirect, &request.url, hop)).await,
                 None => hop.await,
             };
-            let response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
+            let mut response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
+            if !self.is_own(&request.url) {
+                // A caller would take it for the source's, and log in where it says.
+                response.headers_mut().remove(WWW_AUTHENTICATE);
+            }
             if !is_redirect(response.status()) {
                 return Ok(response);
             }
@@ -203,11 +207,15 @@ impl SourceClient {
         Err(self.invalid("redirects in a loop, or too often"))
     }
 
+    fn is_own(&self, url: &Url) -> bool {
+        url.origin() == self.url.origin()
+    }
+
     fn authorize(&self, request: &Outgoing, credential: &Credential) -> reqwest::Request {
         let mut sent = reqwest::Request::new(request.method.clone(), request.url.clone());
         *sent.headers_mut() = request.headers.clone();
         *sent.body_mut() = request.body.clone().map(Into::into);
-        if request.url.origin() == self.url.origin() {
+        if self.is_own(&request.url) {
             let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
             sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
                 Some(Account::S3(key)) => key.sign(&request.method, &request.url),

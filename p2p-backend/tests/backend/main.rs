@@ -22,6 +22,7 @@ mod joining;
 mod manifests;
 mod memory;
 mod node;
+mod other_hosts;
 mod prefixed;
 mod program;
 mod proxies;

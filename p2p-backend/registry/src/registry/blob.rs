@@ -297,12 +297,7 @@ impl Client {
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {
-            let answer = if target.origin() == call.url.origin() {
-                self.call(&Call { url: target.clone(), ..call.clone() }).await
-            } else {
-                self.send_cross_origin(call, target.clone()).await
-            };
-            match answer {
+            match self.call(&Call { url: target.clone(), ..call.clone() }).await {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 // These statuses concern the blob; the target is still valid.
                 Ok(response) if matches!(response.status().as_u16(), 416 | 429) => {

@@ -2,6 +2,9 @@
 //!
 //! A request uses the scheme that last worked for its repository; after a 401 the challenge is answered and the request repeated, at most
 //! twice. A request on behalf of a caller is sent as it is, and its 401 is returned to the caller.
+//!
+//! Only the client's own scheme, host and port get its credential and headers ([`Client::request`]), and only their challenges count
+//! ([`Client::refusal`]). So a URL from a response is safe to call, wherever it leads.
 
 use std::time::{Duration, SystemTime};
 
@@ -117,6 +120,13 @@ impl Client {
     /// Sends an authenticated request and answers challenges. Returns any response but a 401.
     #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+        if !self.is_own(&call.url) {
+            let response = self.send(self.request(call, None), call.patience).await?;
+            return match response.status() {
+                StatusCode::UNAUTHORIZED => Err(self.refusal(&call.method, response).await),
+                _ => Ok(response),
+            };
+        }
         if let Some(objects) = self.objects() {
             return Box::pin(objects.call(self, call)).await;
         }
@@ -132,7 +142,8 @@ impl Client {
                 }
                 proof => proof?,
             };
-            let response = self.send_once(call, proof.header()).await?;
+            let response = self.send(self.request(call, proof.header()), call.patience).await?;
+            self.log_warnings(&response);
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
             }
@@ -180,9 +191,21 @@ impl Client {
         Ok(self.proof(call, false).await?.header().cloned())
     }
 
-    async fn send_once(&self, call: &Call<'_>, proof: Option<&HeaderValue>) -> Result<Response, RegistryError> {
+    /// Whether `url` has the scheme, host and port of this client.
+    pub(super) fn is_own(&self, url: &Url) -> bool {
+        self.0.base.get().is_some_and(|base| base.origin() == url.origin())
+    }
+
+    /// Builds every request to a registry or to a URL that it names. Another origin gets nothing that identifies the client or its caller.
+    pub(super) fn request(&self, call: &Call<'_>, proof: Option<&HeaderValue>) -> Request {
         let mut request = Request::new(call.method.clone(), call.url.clone());
+        *request.body_mut() = call.body.clone().map(Into::into);
         let headers = request.headers_mut();
+        if !self.is_own(&call.url) {
+            headers.extend(call.headers.clone());
+            headers.remove(AUTHORIZATION);
+            return request;
+        }
         headers.extend(self.0.headers.clone());
         headers.extend(call.own_headers.clone());
         headers.extend(call.headers.clone());
@@ -194,10 +217,7 @@ impl Client {
         {
             headers.insert(MARK, mark);
         }
-        *request.body_mut() = call.body.clone().map(Into::into);
-        let response = self.send(request, call.patience).await?;
-        self.log_warnings(&response);
-        Ok(response)
+        request
     }
 
     /// Sends a request unchanged, with an optional first-byte timeout.
@@ -222,6 +242,9 @@ impl Client {
 
     /// Returns the authorization for a request; `is_optional` is passed to [`Identity::token`](super::token::Identity::token).
     pub(super) async fn proof(&self, call: &Call<'_>, is_optional: bool) -> Result<Authorization, RegistryError> {
+        if !self.is_own(&call.url) {
+            return Ok(Authorization::None);
+        }
         if let AuthIdentity::Caller(given) = &call.who {
             return Ok(Authorization::Given(given.clone()));
         }
@@ -278,7 +301,9 @@ impl Client {
         let url = loggable(response.url());
         let status = response.status();
         let headers = response.headers();
-        let challenges = headers.get_all(WWW_AUTHENTICATE).iter().cloned().collect();
+        // The mirror relays these, and its caller sends its password to the token service that they name.
+        let challenges =
+            headers.get_all(WWW_AUTHENTICATE).iter().filter(|_| self.is_own(response.url())).cloned().collect();
         let retry_after = retry_after(headers, SystemTime::now());
         let by_mirror = headers.get("x-dragonfly-error-type").is_some_and(|value| value == "proxy");
         let (body, _) = match *method {

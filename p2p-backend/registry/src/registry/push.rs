@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE};
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE};
+use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use reqwest::{Request, Response, Url};
 
@@ -143,20 +143,6 @@ impl Client {
         let min_part = response.headers().get("oci-chunk-min-length");
         let min_part = min_part.and_then(|min_part| min_part.to_str().ok()?.trim().parse().ok()).unwrap_or(0);
         Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, min_part })
-    }
-
-    /// Returns the `Authorization` for `url`; none if it has another origin than the registry.
-    async fn proof_for(
-        &self,
-        repository: &str,
-        access: &Access,
-        url: &Url,
-    ) -> Result<Option<HeaderValue>, RegistryError> {
-        if url.origin() != self.url("").await?.origin() {
-            return Ok(None);
-        }
-        let call = Call::new(Method::PATCH, url.clone(), repository, access.clone());
-        Ok(self.proof(&call, false).await?.header().cloned())
     }
 }
 
@@ -298,10 +284,8 @@ impl Upload {
         moved: &Progress,
     ) -> Result<Response, RegistryError> {
         let client = &self.client;
-        let proof = client.proof_for(&self.repository, &self.access, &url).await?;
-        let mut request = Request::new(method, url);
-        let headers: &mut HeaderMap = request.headers_mut();
-        headers.extend(client.0.headers.clone());
+        let mut call = Call::new(method, url, &self.repository, self.access.clone());
+        let headers = &mut call.headers;
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         if let Some(length) = length {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
@@ -309,9 +293,8 @@ impl Upload {
         if let Some(range) = range {
             headers.insert(CONTENT_RANGE, range);
         }
-        if let Some(proof) = proof {
-            headers.insert(AUTHORIZATION, proof);
-        }
+        let proof = client.proof(&call, false).await?;
+        let mut request = client.request(&call, proof.header());
         *request.body_mut() = Some(body);
         client.0.traffic.count_request();
         send_until_stalled(&client.0.http, request, moved).await

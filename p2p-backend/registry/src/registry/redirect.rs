@@ -4,8 +4,8 @@
 //! go only to the same scheme, host and port.
 
 use http::StatusCode;
-use http::header::{AUTHORIZATION, LOCATION};
-use reqwest::{Request, Response, Url};
+use http::header::LOCATION;
+use reqwest::{Response, Url};
 
 use super::{Call, Client, RegistryError, base_url};
 use crate::http::loggable;
@@ -24,23 +24,15 @@ impl Client {
                 return Ok(response);
             }
             let next = self.next_hop(&response)?;
-            response = if next.origin() == call.url.origin() {
-                self.call(&Call { url: next, body: None, ..call.clone() }).await?
+            let hop = Call { url: next, body: None, ..call.clone() };
+            let sending = Box::pin(self.call(&hop));
+            response = if self.is_own(&hop.url) {
+                sending.await?
             } else {
-                self.http()
-                    .after_redirect(response, &next, Box::pin(self.send_cross_origin(call, next.clone())))
-                    .await?
+                self.http().after_redirect(response, &hop.url, sending).await?
             };
         }
         Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })
-    }
-
-    /// Sends `call` to another origin, without `Authorization` and the registry's own headers.
-    pub(crate) async fn send_cross_origin(&self, call: &Call<'_>, url: Url) -> Result<Response, RegistryError> {
-        let mut request = Request::new(call.method.clone(), url);
-        *request.headers_mut() = call.headers.clone();
-        request.headers_mut().remove(AUTHORIZATION);
-        self.send(request, call.patience).await
     }
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
