@@ -14,6 +14,7 @@ mod discovery;
 #[doc(hidden)]
 pub mod fuzz;
 mod gossip;
+mod handshake_limit;
 pub mod identity;
 mod joining;
 pub mod key;

@@ -8,6 +8,7 @@ mod dragonfly;
 mod front;
 mod health;
 mod heap;
+mod listeners;
 mod log_filter;
 pub(crate) mod metrics;
 
@@ -21,6 +22,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use nydus_registry::listener::HttpServer;
 use nydus_registry::space;
 use nydus_scheduler::AuthKeys;
 use tokio::net::TcpListener;
@@ -39,7 +41,7 @@ use crate::cache::store::Store;
 use crate::collections::{self, Collections};
 use crate::origin::Origin;
 use crate::proxy::Proxy;
-use crate::proxy::listener::StallListener;
+use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
 use crate::sources::{Account, Listener, Sources};
@@ -49,7 +51,7 @@ use crate::transfer::context::CLUSTER_HOP;
 use crate::transfer::rate_limit::Limits;
 use crate::transfer::upstream::Upstreams;
 use control::Control;
-use front::{Front, IsLocal, Password};
+use front::{Front, Password};
 use health::Health;
 use metrics::Metrics;
 
@@ -98,6 +100,8 @@ pub struct Mirror {
     health: Health,
     listeners: [TcpListener; 3],
     pod_listener: Option<TcpListener>,
+    /// Those of `listeners`, then that of `pod_listener`.
+    servers: [HttpServer; 4],
     driver: Arc<Driver>,
     keys: AuthKeys,
     drain: Duration,
@@ -202,6 +206,7 @@ impl Mirror {
             health,
             listeners,
             pod_listener,
+            servers: listeners::servers(&extra),
             driver,
             keys,
             drain,
@@ -266,12 +271,12 @@ impl Mirror {
         let metrics = metrics.merge(status::page::routes(self.status, self.shows_private_names));
         let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
         let mut serving = JoinSet::new();
-        for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods) {
+        let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods);
+        for ((listener, router), server) in listeners.zip(self.servers) {
             let quit = quit.clone();
-            let listener = StallListener { listener, stall: self.stall };
-            let router = router.into_make_service_with_connect_info::<IsLocal>();
+            let guard = move |stream| StallGuard::new(stream, self.stall);
             serving.spawn(async move {
-                if let Err(error) = axum::serve(listener, router).with_graceful_shutdown(quit.cancelled_owned()).await {
+                if let Err(error) = server.serve(listener, guard, router, quit).await {
                     tracing::error!(%error, "listener failed; restart nydus-p2p");
                 }
             });

@@ -36,7 +36,7 @@ use request::Request;
 use resume::SentPrefixes;
 use source::Source;
 
-/// Maximum number of concurrent requests.
+/// Maximum number of concurrent requests on each listener.
 const MAX_REQUESTS: usize = 1024;
 /// The first segment of each kind's routes, which also labels its metrics.
 const ROUTES: [(&str, Kind); 3] = [("hf", Kind::HuggingFace), ("pypi", Kind::PyPi), ("files", Kind::Files)];
@@ -64,6 +64,7 @@ pub(crate) struct Proxied {
 pub(crate) struct Sources {
     all: Vec<Arc<Source>>,
     requests: Arc<Semaphore>,
+    pod_requests: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
 
@@ -86,7 +87,12 @@ impl Sources {
         let sent = Arc::new(SentPrefixes::load(&config.data_dir));
         let source = |entry: &SourceConfig| Source::new(entry, config, driver, keys, &sent);
         let all = sources.iter().map(source).collect::<Result<_, _>>()?;
-        Ok(Arc::new(Self { all, requests: Arc::new(Semaphore::new(MAX_REQUESTS)), metrics: driver.metrics.clone() }))
+        Ok(Arc::new(Self {
+            all,
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            pod_requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            metrics: driver.metrics.clone(),
+        }))
     }
 
     pub(crate) fn serves(uri: &Uri) -> bool {
@@ -124,7 +130,8 @@ impl Sources {
         };
         let source = self.all.iter().find(|source| source.client.name == name && source.kind == kind);
         let source = source.ok_or_else(|| Failure::Source(name.to_owned()))?;
-        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        let requests = if listener == Listener::Pods { &self.pod_requests } else { &self.requests };
+        let permit = requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
         let mut request = Request::new(&parts, rest, source.client.lends(listener))?;
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
         if let Some(Proxied { query, filter, .. }) = proxied {

@@ -151,8 +151,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     // Before any nydusd starts: its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
-    if let Some(listener) = metrics_listener {
-        tokio::spawn(axum::serve(listener, system_api::metrics(sources.clone())).into_future());
+    if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
+        tokio::spawn(server::serve_metrics(listener, address, system_api::metrics(sources.clone())));
     }
     if let Some(listener) = system_listener {
         tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());

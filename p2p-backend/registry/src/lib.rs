@@ -2,7 +2,7 @@
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`control`, `input`, `offload`, `private`, `space`, `store`, `text`, `uncached`), and may change in any release.
+//! requests, or are shared by all programs (`control`, `input`, `listener`, `offload`, `private`, `space`, `store`, `text`, `uncached`), and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
@@ -15,6 +15,8 @@ pub mod go_flags;
 pub mod http;
 #[doc(hidden)]
 pub mod input;
+#[doc(hidden)]
+pub mod listener;
 pub mod localfs;
 pub mod memory;
 pub mod metrics;

@@ -16,24 +16,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use libp2p::allow_block_list::{self, AllowedPeers};
+use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::core::upgrade::Version;
 use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, MessageAuthenticity, ValidationMode};
 use libp2p::identity::Keypair;
 use libp2p::multiaddr::{Multiaddr, Protocol};
 use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{ConnectionId, DialError, NetworkBehaviour, SwarmEvent};
-use libp2p::{PeerId, SwarmBuilder, noise, tcp, yamux};
+use libp2p::{PeerId, SwarmBuilder, Transport as _, noise, tcp, yamux};
+use nydus_registry::listener::{Share, Slots};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::handshake_limit::HandshakeLimit;
 use super::identity::Identity;
 use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing, Table};
 use super::members::Members;
 use super::peer::{Peer, peer_id};
+use super::server::HANDSHAKES;
 
 /// Outgoing connections to peers that receive this node's summaries.
 const LINKS: usize = 4;
+/// Incoming connections of members: in total, and of one. Those of a member that has lost power look open for many minutes.
+const CONNECTIONS: Share = Share { one_in: 16, most: 512 };
+const MAX_PER_MEMBER: u32 = 16;
 /// How long the connection to a former neighbour stays, so that the mesh can move to the new one first.
 const LINGER: Duration = Duration::from_secs(3);
 /// How often missing connections are redialled.
@@ -81,6 +89,7 @@ impl Topics {
 #[derive(NetworkBehaviour)]
 struct MeshBehaviour {
     allowed: allow_block_list::Behaviour<AllowedPeers>,
+    limits: connection_limits::Behaviour,
     gossip: gossipsub::Behaviour,
 }
 
@@ -167,13 +176,26 @@ impl Bound {
         let failed = |error: &dyn std::fmt::Display| GossipError(error.to_string());
         let pair = Keypair::ed25519_from_bytes(*identity.seed()).map_err(|error| failed(&error))?;
         let config = configuration()?;
+        let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
+            .upgrade(Version::V1Lazy)
+            .authenticate(noise::Config::new(&pair).map_err(|error| failed(&error))?)
+            .multiplex(yamux::Config::default())
+            .boxed();
+        let limits = ConnectionLimits::default()
+            .with_max_established_incoming(Some(CONNECTIONS.count()))
+            .with_max_established_per_peer(Some(MAX_PER_MEMBER));
+        let limits = connection_limits::Behaviour::new(limits);
+        // The builder gives each handshake 10 s.
         let mut mesh: Mesh = SwarmBuilder::with_existing_identity(pair)
             .with_tokio()
-            .with_tcp(tcp::Config::default().nodelay(true), noise::Config::new, yamux::Config::default)
+            .with_other_transport(|_| HandshakeLimit {
+                transport,
+                slots: Slots::new("swarm.gossip_listen", HANDSHAKES),
+            })
             .map_err(|error| failed(&error))?
             .with_behaviour(|pair| {
                 let gossip = gossipsub::Behaviour::new(MessageAuthenticity::Signed(pair.clone()), config)?;
-                Ok(MeshBehaviour { allowed: allow_block_list::Behaviour::default(), gossip })
+                Ok(MeshBehaviour { allowed: allow_block_list::Behaviour::default(), limits, gossip })
             })
             .map_err(|error| failed(&error))?
             .build();

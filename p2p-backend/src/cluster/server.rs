@@ -29,7 +29,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -40,13 +40,14 @@ use super::members::Members;
 use super::peer::Peer;
 use super::proof::ProofError;
 use nydus_registry::http::Reach;
+use nydus_registry::listener::{Share, Slot, Slots};
 
 /// Limits on authenticated connections: in total, and per member.
-const MAX_CONNECTIONS: usize = 512;
+const CONNECTIONS: Share = Share { one_in: 8, most: 512 };
 const MAX_PER_MEMBER: usize = 16;
 /// Limits on unauthenticated connections: in total, and per address. They are separate so that non-members cannot
 /// starve members. A handshake times out within seconds.
-const MAX_HANDSHAKES: usize = 128;
+pub(super) const HANDSHAKES: Share = Share { one_in: 32, most: 128 };
 const MAX_PER_ADDRESS: usize = 32;
 /// A connection without a request for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -160,7 +161,6 @@ pub(super) struct FailureLog {
     proof: LogThrottle,
     duplicate_id: LogThrottle,
     tls: LogThrottle,
-    handshakes: LogThrottle,
     per_address: LogThrottle,
     limit: LogThrottle,
 }
@@ -185,7 +185,8 @@ impl FailureLog {
 impl Server {
     /// Serves until `quit`, then drains the requests in flight.
     pub(super) async fn run(self: Arc<Self>, listener: TcpListener, quit: CancellationToken) {
-        let (permits, pending) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), Arc::new(Semaphore::new(MAX_HANDSHAKES)));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS.count() as usize));
+        let pending = Slots::new("swarm.listen", HANDSHAKES);
         let tasks = TaskTracker::new();
         loop {
             let accepted = tokio::select! {
@@ -200,12 +201,7 @@ impl Server {
                     continue;
                 }
             };
-            let Ok(waiting) = pending.clone().try_acquire_owned() else {
-                if self.failure_log().handshakes.now() {
-                    tracing::warn!(%from, "limit of {MAX_HANDSHAKES} unauthenticated connections reached, refusing more; check which hosts connect to swarm.listen");
-                }
-                continue;
-            };
+            let Some(waiting) = pending.for_handshake(from.ip()) else { continue };
             let (server, quit) = (self.clone(), quit.clone());
             tasks.spawn(server.serve(stream, from, waiting, permits.clone(), quit));
         }
@@ -221,7 +217,7 @@ impl Server {
         self: Arc<Self>,
         stream: TcpStream,
         from: SocketAddr,
-        waiting: OwnedSemaphorePermit,
+        waiting: Slot,
         permits: Arc<Semaphore>,
         quit: CancellationToken,
     ) {
@@ -231,17 +227,22 @@ impl Server {
             }
             return;
         };
-        let link = match self.linker.accept(stream).await {
+        let accepted = tokio::select! {
+            accepted = self.linker.accept(stream) => accepted,
+            () = waiting.displaced() => return,
+        };
+        let link = match accepted {
             Ok(link) => link,
             // The client cancelled, or logs the cause itself.
             Err(LinkError::Proof(ProofError::Io(error))) => return tracing::debug!(%from, %error, "peer disconnected"),
             Err(error) => return self.failure_log().record(from, &error),
         };
         drop((handshake, waiting));
-        let is_crowded = permits.available_permits() < MAX_CONNECTIONS / 2;
+        let limit = CONNECTIONS.count() as usize;
+        let is_crowded = permits.available_permits() < limit / 2;
         let Ok(_permit) = permits.try_acquire_owned() else {
             if self.failure_log().limit.now() {
-                tracing::warn!(%from, "limit of {MAX_CONNECTIONS} peer connections reached, refusing more");
+                tracing::warn!(%from, "limit of {limit} peer connections reached, refusing more");
             }
             return;
         };

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::connect_info::Connected;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::{Extension, Request};
 use axum::response::{IntoResponse as _, Response};
-use axum::serve::IncomingStream;
 use base64::Engine as _;
 use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, Method, StatusCode, Uri, Version};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use nydus_registry::input;
+use nydus_registry::listener::{Connection, is_proxied};
 use url::Url;
 
 use super::PrepareError;
@@ -18,7 +17,6 @@ use super::config::proxy::{ProxyConfig, Rule};
 use super::metrics::ResponseLabels;
 use crate::collections::Collections;
 use crate::proxy::Proxy;
-use crate::proxy::listener::StallListener;
 use crate::proxy::prefixed::Prefixed;
 use crate::sources::{Failure, Listener, Proxied, Sources, path};
 
@@ -32,16 +30,6 @@ pub(super) struct Front {
     pub(super) collections: Arc<Collections>,
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
-}
-
-/// Whether a connection comes from this machine.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct IsLocal(bool);
-
-impl Connected<IncomingStream<'_, StallListener>> for IsLocal {
-    fn connect_info(stream: IncomingStream<'_, StallListener>) -> Self {
-        Self(stream.io().is_local())
-    }
 }
 
 /// The hash of `USER:PASSWORD`, which compares in constant time.
@@ -77,13 +65,13 @@ impl Password {
 impl Front {
     pub(super) fn routes(self: &Arc<Self>, listener: Listener) -> Router {
         let own = self.clone();
-        Router::new().fallback(move |ConnectInfo(local), request| own.answer(request, listener, local))
+        Router::new()
+            .fallback(move |Extension(Connection { is_local, .. }), request| own.answer(request, listener, is_local))
     }
 
-    async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, IsLocal(is_local): IsLocal) -> Response {
-        // In HTTP/2 every request has an authority, and it names this mirror.
+    async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, is_local: bool) -> Response {
         let is_tunnel = request.method() == Method::CONNECT;
-        let is_proxied = is_tunnel || (request.uri().authority().is_some() && request.version() < Version::HTTP_2);
+        let is_proxied = is_proxied(&request);
         let theirs = request.headers_mut().remove(PROXY_AUTHORIZATION);
         // containerd and nydusd on this machine need none.
         if let Some(password) = self.password.as_ref().filter(|_| is_proxied || !is_local)

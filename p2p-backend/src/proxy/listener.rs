@@ -1,17 +1,15 @@
-//! A listener that disconnects stalled callers.
+//! Disconnects the stalled callers of a listener.
 //!
 //! A caller that neither reads nor closes would pin its blob and hold its request slot forever: backpressure stops the
 //! upstream reads, so no other timeout fires.
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::serve::Listener;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::unread::unread;
@@ -19,34 +17,9 @@ use super::unread::unread;
 /// Progress checks of a blocked connection per stall timeout.
 const CHECKS: u32 = 10;
 
-/// Closes connections whose caller reads no byte for `stall`.
+/// A connection that fails when its caller reads no byte for `stall`.
 #[derive(Debug)]
-pub(crate) struct StallListener {
-    pub(crate) listener: TcpListener,
-    pub(crate) stall: Duration,
-}
-
-impl Listener for StallListener {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let (stream, from) = Listener::accept(&mut self.listener).await;
-        // With Nagle's algorithm, the end of a response would wait up to 40 ms for a delayed ACK.
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, %from, "could not set TCP_NODELAY");
-        }
-        (Connection { stream, stall: self.stall, check: Box::pin(sleep(self.stall)), blocked: None }, from)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-/// A connection with a write timeout.
-#[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct StallGuard {
     stream: TcpStream,
     stall: Duration,
     check: Pin<Box<Sleep>>,
@@ -62,11 +35,13 @@ struct Blocked {
     since: Instant,
 }
 
-impl Connection {
-    /// Whether its other end is on this machine.
-    pub(crate) fn is_local(&self) -> bool {
-        let ends = self.stream.peer_addr().ok().zip(self.stream.local_addr().ok());
-        ends.is_some_and(|(theirs, own)| theirs.ip().to_canonical().is_loopback() || theirs.ip() == own.ip())
+impl StallGuard {
+    pub(crate) fn new(stream: TcpStream, stall: Duration) -> Self {
+        // With Nagle's algorithm, the end of a response would wait up to 40 ms for a delayed ACK.
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "could not set TCP_NODELAY");
+        }
+        Self { stream, stall, check: Box::pin(sleep(stall)), blocked: None }
     }
 
     /// Returns the result of a write, or a timeout if it is blocked and the caller has not read for too long.
@@ -95,13 +70,13 @@ impl Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for StallGuard {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for StallGuard {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let own = self.get_mut();
         let wrote = Pin::new(&mut own.stream).poll_write(context, bytes);
@@ -136,6 +111,7 @@ mod tests {
     use std::io::Read as _;
 
     use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -144,7 +120,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let stall = crate::mirror::config::Timeouts::default().stall;
-        let (mut connection, _) = StallListener { listener, stall }.accept().await;
+        let mut connection = StallGuard::new(listener.accept().await.unwrap().0, stall);
         let writing = tokio::spawn(async move {
             loop {
                 if let Err(error) = connection.write_all(&[0; 1 << 16]).await {
@@ -164,9 +140,8 @@ mod tests {
     async fn small_writes_are_not_delayed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut listener = StallListener { listener, stall: Duration::from_secs(1) };
         let _caller = TcpStream::connect(address).await.unwrap();
-        let (connection, _) = listener.accept().await;
+        let connection = StallGuard::new(listener.accept().await.unwrap().0, Duration::from_secs(1));
         assert!(connection.stream.nodelay().unwrap());
     }
 }

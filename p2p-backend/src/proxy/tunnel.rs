@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use http::HeaderMap;
 use hyper_util::rt::TokioIo;
+use nydus_registry::listener::Connection;
 use url::Url;
 
 use super::Proxy;
@@ -18,7 +19,8 @@ impl Proxy {
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.
     pub(super) async fn tunnel(self: &Arc<Self>, request: Request) -> Result<Response, Failure> {
         let place = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
-        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        // It counts as a connection and not as a request, so that idle tunnels give way to pulls.
+        let connection = request.extensions().get::<Connection>().cloned().expect("CONNECT comes only from a listener");
         let url = Url::parse(&format!("https://{place}")).ok().filter(|_| !place.contains('@'));
         let Some((http, url)) = url.and_then(|url| Some((self.driver.upstreams.client_at(&url)?, url))) else {
             return Err(Refused::Registry(place).into());
@@ -32,13 +34,18 @@ impl Proxy {
         let unreachable = |source| UpstreamError::Unreachable { by: place.clone(), source };
         let mut registry = http.tunnel(&url, headers).await.map_err(unreachable)?;
         tracing::debug!(place, "CONNECT tunnel opened");
-        self.driver.spawn(async move {
+        let relay = async move {
             match hyper::upgrade::on(request).await {
                 // The endpoints handle errors inside the tunnel.
                 Ok(caller) => drop(tokio::io::copy_bidirectional(&mut TokioIo::new(caller), &mut registry).await),
                 Err(error) => tracing::debug!(%error, "caller disconnected before the tunnel was ready"),
             }
-            drop(permit);
+        };
+        self.driver.spawn(async move {
+            tokio::select! {
+                () = relay => {}
+                () = connection.expired() => tracing::debug!(place, "CONNECT tunnel timed out or displaced"),
+            }
         });
         Ok(Response::new(Body::empty()))
     }

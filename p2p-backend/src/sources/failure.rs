@@ -21,7 +21,7 @@ pub(crate) enum Failure {
     Path,
     #[error("only downloads are served; send this request to the source itself")]
     Method,
-    #[error("the request's body is broken or longer than {0} bytes; ask for fewer paths")]
+    #[error("the request's body is broken, too slow or longer than {0} bytes; ask for fewer paths")]
     Body(usize),
     #[error("too many concurrent requests; try again")]
     Overloaded,

@@ -96,7 +96,8 @@ fn link_next(answer: &mut Response, request: &Request, query: Option<&str>) {
 }
 
 async fn paths_info(source: &Source, request: &Request, body: Body) -> Result<Response, Failure> {
-    let body = axum::body::to_bytes(body, MAX_FORM).await.map_err(|_| Failure::Body(MAX_FORM))?;
+    let body = tokio::time::timeout(source.timeouts.stall, axum::body::to_bytes(body, MAX_FORM)).await;
+    let Ok(Ok(body)) = body else { return Err(Failure::Body(MAX_FORM)) };
     let outgoing = Outgoing::new(Method::POST, source.url(&request.path, request.query.as_deref()));
     let outgoing =
         Outgoing { body: Some(body), ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };

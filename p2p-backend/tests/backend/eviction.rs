@@ -1,6 +1,6 @@
 //! Caches that are too small, and caches of many blobs, in real processes.
 
-use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 
 use nix::sys::signal::Signal;
@@ -87,7 +87,9 @@ fn descriptors_follow_use_and_recover() {
         drop(ask(&daemon.address, "GET", &blob("some/repo", content), ""));
         assert!(open_blobs() <= 16);
     }
-    let callers: Vec<_> = (0..70).map(|_| TcpStream::connect(&daemon.address).unwrap()).collect();
+    // No TCP listener takes so many.
+    let control = dir.path().join("data/control.sock");
+    let callers: Vec<_> = (0..70).map(|_| UnixStream::connect(&control).unwrap()).collect();
     until(dir.path(), || (open().len() >= 63).then_some(()));
     drop(callers);
     let served = || ask(&daemon.address, "GET", &path, "").is_ok_and(|answer| answer == (200, contents[0].to_vec()));

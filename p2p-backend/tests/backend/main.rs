@@ -19,6 +19,7 @@ mod eviction;
 mod hostile;
 mod http2;
 mod joining;
+mod listeners;
 mod manifests;
 mod memory;
 mod node;

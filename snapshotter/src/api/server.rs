@@ -8,7 +8,9 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nydus_registry::listener::{AllowedHosts, HttpServer, Share};
 use tokio::net::{TcpListener, UnixListener};
+use tokio_util::sync::CancellationToken;
 
 /// How long to wait for a previous process, which may be exiting, to close a socket.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(4);
@@ -109,6 +111,19 @@ pub fn activated_listener(
     ))
 }
 
+/// Serves the listener of `metrics.address`. On loopback it admits the name in that address.
+pub(crate) async fn serve_metrics(listener: TcpListener, address: String, router: axum::Router) {
+    const KEY: &str = "metrics.address";
+    /// Longer than Prometheus waits for a scrape.
+    const SILENCE: Duration = Duration::from_secs(60);
+    let name = address.rsplit_once(':').map(|(name, _)| name.to_owned());
+    let hosts = AllowedHosts { key: KEY, names: name.into_iter().collect() };
+    let server = HttpServer { key: KEY, local: Share::MONITORING, remote: Share::MONITORING, silence: SILENCE, hosts };
+    if let Err(error) = server.serve(listener, |stream| stream, router, CancellationToken::new()).await {
+        tracing::error!(%error, "the listener of {KEY} failed; restart the snapshotter");
+    }
+}
+
 /// Listens on `host:port`, or on all addresses for `:port`, as in Go.
 ///
 /// # Errors
@@ -128,6 +143,23 @@ pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn metrics_admit_only_configured_name() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let listener = bind_tcp("127.0.0.1:0").await.expect("bound");
+        let address = listener.local_addr().expect("it listens");
+        tokio::spawn(serve_metrics(listener, "node.lan:0".into(), axum::Router::new().fallback(async || "numbers")));
+        for (name, expected) in [("node.lan", "numbers"), ("page.example", "`metrics.address`")] {
+            let mut caller = tokio::net::TcpStream::connect(address).await.expect("reached");
+            let request = format!("GET / HTTP/1.0\r\nHost: {name}:{}\r\n\r\n", address.port());
+            caller.write_all(request.as_bytes()).await.expect("sent");
+            let mut answer = String::new();
+            caller.read_to_string(&mut answer).await.expect("answered");
+            assert!(answer.contains(expected), "{answer}");
+        }
+    }
 
     #[tokio::test]
     async fn bare_port_binds_all_addresses() {

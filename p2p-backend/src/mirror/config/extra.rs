@@ -7,7 +7,7 @@ use std::time::Duration;
 use nydus_registry::input;
 use nydus_registry::registry::WHOLE_BLOB;
 use nydus_registry::space::{Limits, Share};
-use nydus_registry::text::from_toml;
+use nydus_registry::text::{from_toml, without_userinfo};
 use serde::Deserialize;
 
 use super::ConfigError;
@@ -25,6 +25,8 @@ pub struct ExtraConfig {
     pub(crate) limits: Limits,
     /// The address for callers that may use only the sources.
     pub(crate) pod_listen: Option<SocketAddr>,
+    /// Further names by which the listeners on loopback may be called.
+    pub(crate) allowed_hosts: Vec<String>,
     pub(crate) sources: Vec<SourceConfig>,
     /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
     pub(crate) trust_peer_sums: bool,
@@ -39,6 +41,7 @@ impl Default for ExtraConfig {
             whole_blob: WHOLE_BLOB,
             limits: Limits::default(),
             pod_listen: None,
+            allowed_hosts: Vec::new(),
             sources: Vec::new(),
             trust_peer_sums: false,
             show_private_names: false,
@@ -64,6 +67,8 @@ impl ExtraConfig {
             min_free: Option<Share>,
             pod_listen: Option<SocketAddr>,
             #[serde(default)]
+            allowed_hosts: Vec<String>,
+            #[serde(default)]
             source: Vec<SourceConfig>,
             #[serde(default)]
             trust_peer_sums: bool,
@@ -81,12 +86,19 @@ impl ExtraConfig {
         }
         let limits = Limits::new(None, file.keep_free, file.min_free);
         let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
+        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        if let Some(wrong) = file.allowed_hosts.iter().find(|name| name.is_empty() || !is_name(name)) {
+            let reason =
+                format!("{:?} is no host name; write it without scheme, port and wildcard", without_userinfo(wrong));
+            return Err(ConfigError::Value { key: "allowed_hosts".into(), reason });
+        }
         source::check(&file.source)?;
         file.proxy.check()?;
         Ok(Self {
             whole_blob,
             limits,
             pod_listen: file.pod_listen,
+            allowed_hosts: file.allowed_hosts,
             sources: file.source,
             trust_peer_sums: file.trust_peer_sums,
             show_private_names: file.show_private_names,

@@ -41,6 +41,8 @@ pub(super) struct WrittenConfig {
     _pod_listen: IgnoredAny,
     #[serde(rename = "show_private_names")]
     _show_private_names: IgnoredAny,
+    #[serde(rename = "allowed_hosts")]
+    _allowed_hosts: IgnoredAny,
     #[serde(rename = "proxy")]
     _proxy: IgnoredAny,
     #[serde(rename = "source")]
@@ -84,6 +86,7 @@ impl Default for WrittenConfig {
             _trust_peer_sums: IgnoredAny,
             _pod_listen: IgnoredAny,
             _show_private_names: IgnoredAny,
+            _allowed_hosts: IgnoredAny,
             _proxy: IgnoredAny,
             _sources: IgnoredAny,
         }

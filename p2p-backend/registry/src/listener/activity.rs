@@ -1,0 +1,123 @@
+//! What a connection is doing, and when it times out.
+//!
+//! hyper's own timeout for headers covers neither the detection of the protocol nor HTTP/2, and is also its timeout for idle connections.
+
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::registry::lock;
+
+/// For the line and headers of a request.
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two requests. Our own clients close after 45 s, so none of their requests meets a closing connection.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Activity {
+    pub(super) from: IpAddr,
+    pub(super) displaced: CancellationToken,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    phase: Phase,
+    /// The last progress. Further bytes of an unfinished head are none.
+    since: Instant,
+    requests: usize,
+    /// The end of a response may wait in hyper's buffer after its request is over.
+    is_write_blocked: bool,
+}
+
+/// What a connection does apart from its open requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Head,
+    KeepAlive,
+    Tunnel,
+}
+
+impl State {
+    fn is_busy(&self) -> bool {
+        self.requests > 0 || self.is_write_blocked
+    }
+}
+
+impl Activity {
+    pub(super) fn new(from: IpAddr) -> Self {
+        let state = State { phase: Phase::Head, since: Instant::now(), requests: 0, is_write_blocked: false };
+        Self { from, displaced: CancellationToken::new(), state: Mutex::new(state) }
+    }
+
+    /// Returns the number of requests that were open already.
+    pub(super) fn begin_request(&self) -> usize {
+        let mut state = lock(&self.state);
+        if state.phase == Phase::Head {
+            state.phase = Phase::KeepAlive;
+        }
+        state.since = Instant::now();
+        state.requests += 1;
+        state.requests - 1
+    }
+
+    pub(super) fn end_request(&self) {
+        let mut state = lock(&self.state);
+        state.since = Instant::now();
+        state.requests -= 1;
+    }
+
+    pub(super) fn begin_tunnel(&self) {
+        lock(&self.state).phase = Phase::Tunnel;
+    }
+
+    pub(super) fn note_read(&self) {
+        let mut state = lock(&self.state);
+        match state.phase {
+            Phase::KeepAlive if !state.is_busy() => state.phase = Phase::Head,
+            Phase::Tunnel => {}
+            Phase::Head | Phase::KeepAlive => return,
+        }
+        state.since = Instant::now();
+    }
+
+    pub(super) fn note_write(&self, is_blocked: bool) {
+        let mut state = lock(&self.state);
+        state.is_write_blocked = is_blocked;
+        if !is_blocked {
+            state.since = Instant::now();
+        }
+    }
+
+    /// Returns since when closing it would interrupt nothing; that may be in the future.
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        /// A caller needs a moment to send its request.
+        const GRACE: Duration = Duration::from_millis(100);
+        /// A silent tunnel may be waiting for the registry.
+        const TUNNEL_GRACE: Duration = Duration::from_secs(3);
+        let state = lock(&self.state);
+        let grace = if state.phase == Phase::Tunnel { TUNNEL_GRACE } else { GRACE };
+        (!state.is_busy()).then(|| state.since + grace)
+    }
+
+    pub(super) async fn timed_out(&self, silence: Duration) {
+        while let Some(left) = self.time_left(silence) {
+            // The phase may change to the one with the shortest timeout.
+            tokio::time::sleep(left.min(HEAD_TIMEOUT)).await;
+        }
+    }
+
+    fn time_left(&self, silence: Duration) -> Option<Duration> {
+        let state = lock(&self.state);
+        let limit = match state.phase {
+            _ if state.is_busy() => silence,
+            Phase::Tunnel => silence,
+            Phase::Head => HEAD_TIMEOUT,
+            Phase::KeepAlive => IDLE_TIMEOUT,
+        };
+        limit.checked_sub(state.since.elapsed()).filter(|left| !left.is_zero())
+    }
+}
