@@ -4,12 +4,13 @@
 //! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing`. Local callers come in through
 //! `blob_reader` and `readers`. A node without `[swarm]` runs all of this with an empty view.
 
+pub(crate) mod abandonment;
 mod authorize;
 pub(crate) mod blob_reader;
 mod content_store;
 pub(crate) mod context;
 mod documents;
-mod filling;
+pub(crate) mod filling;
 mod inflight;
 pub(crate) mod local;
 mod overview;
@@ -203,6 +204,7 @@ impl Driver {
         }
         self.spawn(self.clone().run_timers());
         self.spawn(self.clone().tend_store());
+        self.spawn(self.clone().end_abandoned_downloads());
         self.spawn(self.clone().follow_daemons());
     }
 
@@ -297,7 +299,9 @@ impl Driver {
             }
             Command::Abort { incoming } => state.abort_upload(incoming),
             Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
-            Command::Check { access } => drop(self.spawn(self.clone().check(access))),
+            Command::Check { access } => {
+                self.spawn(self.clone().check_in_background(access.object, self.clone().check(access)));
+            }
             Command::PeerSize { object, size } => tracing::debug!(digest = %object.0, size, "using a peer's size"),
             Command::Grant { want } => state.grant(want),
             Command::Fail { want, pieces, why } => state.fail(want, &pieces, why),

@@ -370,7 +370,7 @@ impl Client {
         match self.0.http.send(probe).await {
             // Go and nginx answer a plain request on a TLS port with 400 and an explanation.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
-                let (body, _) = self.0.http.body(response).beginning(MAX_ERROR_BODY).await;
+                let (body, _) = self.0.http.body(response).message(MAX_ERROR_BODY).await;
                 Ok(!String::from_utf8_lossy(&body).contains("HTTPS"))
             }
             Ok(_) => Ok(true),

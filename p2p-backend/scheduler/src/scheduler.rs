@@ -123,6 +123,20 @@ impl Scheduler {
         self.cx.timers().next().map(|(_, timer)| format!("{timer:?}"))
     }
 
+    /// Returns the first piece that has a source or bytes, of each blob for which no peer has a request open.
+    pub fn begun_without_peers(&self) -> Vec<(Object, u32)> {
+        let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
+        let first = |object| self.downloads.within(object, 0..).find(|(_, download)| has_begun(download));
+        let begun = self.downloads.objects().filter_map(first).map(|(at, _)| (at.object, at.piece));
+        begun.filter(|(object, _)| !self.uploads.serves(*object)).collect()
+    }
+
+    /// Fails all downloads of a blob, without blame for their sources. The next `step` returns the commands.
+    pub fn give_up(&mut self, object: Object) {
+        let all: Vec<Place> = self.downloads.within(object, 0..).map(|(at, _)| at).collect();
+        all.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
+    }
+
     /// Returns the state of a piece that is being downloaded.
     pub fn piece_state(&self, object: &Object, piece: u32) -> Option<PieceState> {
         let download = self.downloads.get(object.at(piece))?;

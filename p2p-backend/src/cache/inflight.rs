@@ -64,6 +64,8 @@ pub(crate) struct InflightPiece {
     changed: watch::Sender<()>,
     demanded: Notify,
     readers: AtomicUsize,
+    /// Those of the readers that fill the cache in the background.
+    fills: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -75,7 +77,7 @@ pub(crate) enum Step {
 impl InflightPiece {
     pub(crate) fn new(length: u64, group: Arc<FetchGroup>) -> Self {
         let (flow, changed, demanded, readers) = Default::default();
-        Self { group, length, flow, changed, demanded, readers }
+        Self { group, length, flow, changed, demanded, readers, fills: AtomicUsize::new(0) }
     }
 
     fn flow(&self) -> MutexGuard<'_, Flow> {
@@ -92,6 +94,11 @@ impl InflightPiece {
 
     pub(crate) fn wanted(&self) -> bool {
         self.readers.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether a caller or a peer is among its readers.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.readers.load(Ordering::Acquire) > self.fills.load(Ordering::Acquire)
     }
 
     pub(crate) fn ended(&self) -> bool {
@@ -213,12 +220,20 @@ impl InflightPiece {
 pub(crate) struct PieceSubscription {
     pub(crate) piece: Arc<InflightPiece>,
     changed: watch::Receiver<()>,
+    is_fill: bool,
 }
 
 impl PieceSubscription {
     pub(crate) fn new(piece: &Arc<InflightPiece>) -> Self {
         piece.readers.fetch_add(1, Ordering::AcqRel);
-        Self { piece: piece.clone(), changed: piece.changed.subscribe() }
+        Self { piece: piece.clone(), changed: piece.changed.subscribe(), is_fill: false }
+    }
+
+    /// Records that no caller is behind it.
+    pub(crate) fn mark_as_fill(&mut self) {
+        if !std::mem::replace(&mut self.is_fill, true) {
+            self.piece.fills.fetch_add(1, Ordering::AcqRel);
+        }
     }
 
     pub(crate) fn failed(&self) -> bool {
@@ -261,6 +276,9 @@ impl Clone for PieceSubscription {
 
 impl Drop for PieceSubscription {
     fn drop(&mut self) {
+        if self.is_fill {
+            self.piece.fills.fetch_sub(1, Ordering::AcqRel);
+        }
         if self.piece.readers.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.piece.group.left.notify_one();
         }

@@ -20,6 +20,7 @@ use crate::cache::store::Pin;
 use crate::origin::{Credential, Origin};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
+use crate::transfer::filling::Fill;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
 
@@ -222,7 +223,9 @@ impl Collections {
         self.prove(listing, caller, Urgency::Demand, progress).await?;
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
-            if let Err(Some(error)) = self.driver.fill_range(&pin, &context, 0..pin.pieces(), || true).await {
+            if let Err(Some(error)) =
+                self.driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
+            {
                 return Err(explain(file, error.into()));
             }
             if !self.driver.is_whole(&pin).await {

@@ -1,5 +1,6 @@
 //! Tests a real mirror between a real client and registries that misbehave on demand.
 
+mod abandoned;
 mod auth;
 mod disk;
 mod limits;

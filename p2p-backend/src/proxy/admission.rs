@@ -163,7 +163,8 @@ impl Proxy {
             Some(asked) if asked.elapsed() < RECHECK => return true,
             Some(asked) => *asked = Instant::now(),
         }
-        self.driver.spawn(self.check(content, None).map(drop));
+        self.driver
+            .spawn(self.driver.clone().check_in_background(content.context.access.object, self.check(content, None)));
         true
     }
 

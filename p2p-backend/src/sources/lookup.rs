@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::response::Response;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, Shared, WeakShared};
 use http::header::{CONTENT_ENCODING, WARNING};
 use http::{HeaderName, HeaderValue};
 use nydus_rafs::Digest;
+use nydus_registry::listener::Share;
 
 use super::client::KEPT_HEADERS;
 use super::failure::Failure;
@@ -21,6 +22,7 @@ use crate::cache::document::{Document, seconds_since_1970};
 use crate::cache::lock;
 use crate::mirror::metrics::DocumentLabels;
 use crate::origin::Credential;
+use crate::transfer::upstream::UpstreamError;
 
 /// How long a document that may change is fresh.
 const FRESH: Duration = Duration::from_secs(30);
@@ -28,6 +30,8 @@ const FRESH: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_secs(15);
 /// Requests to such a source that may hang at once, for documents of which there is a copy.
 const MAX_PROBES: usize = 32;
+/// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers that have left.
+const OUTLIVING: Share = Share { one_in: 32, most: 256 };
 
 type Outcome = Result<Document, Failure>;
 type Flight = Shared<BoxFuture<'static, Outcome>>;
@@ -35,7 +39,7 @@ type Flight = Shared<BoxFuture<'static, Outcome>>;
 /// The running requests of a source.
 #[derive(Default)]
 pub(super) struct Flights {
-    by_key: Mutex<HashMap<Digest, Flight>>,
+    by_key: Mutex<HashMap<Digest, WeakShared<BoxFuture<'static, Outcome>>>>,
     silent_until: Mutex<Option<Instant>>,
 }
 
@@ -177,12 +181,14 @@ impl Source {
         self.serves_outage(&copy).then(|| self.count(from)).map(|()| copy)
     }
 
-    /// Asks the source, or joins the running request. That goes on when its callers leave, so that their next try finds the answer.
+    /// Asks the source, or joins the running request. That goes on for a while when its callers leave, so that their next try finds the answer.
     pub(super) fn flight(self: &Arc<Self>, key: Digest, question: Question, before: Option<Document>) -> Flight {
         let mut flights = lock(&self.flights.by_key);
-        if let Some(flight) = flights.get(&key) {
-            return flight.clone();
+        if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
+            return flight;
         }
+        flights.retain(|_, flight| flight.upgrade().is_some());
+        let asked = question.name.clone();
         let (own, Question { name, credential, ask, .. }) = (self.clone(), question);
         let flight = async move {
             let outcome = match ask(before.clone()).await {
@@ -195,9 +201,24 @@ impl Source {
             outcome
         };
         let flight = flight.boxed().shared();
-        flights.insert(key, flight.clone());
-        self.driver.spawn(flight.clone().map(drop));
+        flights.extend(flight.downgrade().map(|weak| (key, weak)));
+        if flights.len() <= OUTLIVING.count() as usize {
+            self.driver.spawn(self.clone().outlive_callers(asked, flight.clone()));
+        }
         flight
+    }
+
+    async fn outlive_callers(self: Arc<Self>, name: String, flight: Flight) {
+        /// `flight`, and the clone that is polled.
+        const OWN_HANDLES: usize = 2;
+        let has_caller = || flight.strong_count().is_some_and(|handles| handles > OWN_HANDLES);
+        tokio::select! {
+            _ = flight.clone() => {}
+            () = self.driver.abandoned(has_caller) => {
+                let limit = self.driver.upstreams.abandon_after;
+                self.note(&name, Some(&UpstreamError::Silent { by: self.client.label(), limit }.into()));
+            }
+        }
     }
 
     /// Stores the source's answer.

@@ -31,6 +31,13 @@ impl Default for Fills {
     }
 }
 
+/// Whether a caller or a peer waits for a fill. If none does, a slow one is given up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fill {
+    Awaited,
+    Background,
+}
+
 impl Driver {
     /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.
     pub(super) fn fill_later(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
@@ -42,7 +49,7 @@ impl Driver {
         self.spawn(async move {
             if let Ok(_turn) = own.fills.turns.acquire().await {
                 let has_room = || !own.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
-                if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), has_room).await {
+                if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room).await {
                     tracing::debug!(path = context.path, ?error, "prefetch of a blob ended early");
                 }
             }
@@ -57,10 +64,11 @@ impl Driver {
         pin: &Pin,
         context: &Arc<FetchContext>,
         Range { start: mut piece, end }: Range<u64>,
+        fill: Fill,
         may_go_on: impl Fn() -> bool,
     ) -> Result<(), Option<Arc<UpstreamError>>> {
         while piece < end {
-            let held = match pin.look(piece) {
+            let mut held = match pin.look(piece) {
                 PieceLookup::Ready => {
                     piece += 1;
                     continue;
@@ -71,6 +79,9 @@ impl Driver {
                     self.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
                 }
             };
+            if fill == Fill::Background {
+                held.iter_mut().for_each(|(_, subscription)| subscription.mark_as_fill());
+            }
             for (number, mut subscription) in held {
                 match subscription.finished().await {
                     Step::End(End::Unstored) => return Err(None),

@@ -1,6 +1,6 @@
 //! The pieces in flight: which reader or read holds each claim, which read writes it, and the unverified bytes from peers.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -8,6 +8,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::upstream::UpstreamError;
 use crate::cache::pieces::{Claim, PieceSource};
 
 /// The bytes of a piece that a peer has sent so far.
@@ -59,6 +60,18 @@ impl InflightPieces {
         self.drafts.remove(&key);
         self.interrupted.remove(&key);
         self.entries.remove(&key)
+    }
+
+    /// Returns the blobs with a piece that a caller or a peer waits for.
+    pub(super) fn awaited_blobs(&self) -> HashSet<Digest> {
+        let awaited = self.entries.iter().filter(|(_, entry)| entry.claim.inflight().is_awaited());
+        awaited.map(|((digest, _), _)| *digest).collect()
+    }
+
+    pub(super) fn fail_blob(&mut self, blob: &Digest, error: &Arc<UpstreamError>) {
+        for (_, entry) in self.entries.extract_if(|(digest, _), _| digest == blob) {
+            entry.claim.fail(error.clone());
+        }
     }
 
     /// Drops the claims of `owner` for which there is no `heir`.

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Driver;
 use super::context::FetchContext;
+use super::filling::Fill;
 use crate::origin::Origin;
 use crate::status::host_name;
 
@@ -153,7 +154,7 @@ impl Driver {
         let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));
-        match tokio::time::timeout(limit * 2, self.fill_range(&pin, &context, pieces, || true)).await {
+        match tokio::time::timeout(limit * 2, self.fill_range(&pin, &context, pieces, Fill::Awaited, || true)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Some(error))) => Err(error.to_string()),
             Ok(Err(None)) => Err("a piece could not be cached; check its quota, free space and disk".into()),

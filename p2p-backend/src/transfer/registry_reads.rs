@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::authorize::supported;
 use super::context::FetchContext;
+use super::filling::Fill;
 use super::inflight::Entry;
 use super::inflight::Owner;
 use super::storing::READERS_FIRST;
@@ -233,7 +234,9 @@ impl Transfer {
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
         let (driver, pin) = (self.driver.clone(), pin.clone());
         // Its readers see their own failures.
-        self.driver.spawn(async move { drop(driver.fill_range(&pin, &context, 0..pin.pieces(), || true).await) });
+        self.driver.spawn(async move {
+            drop(driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
+        });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {

@@ -104,6 +104,8 @@ pub(crate) struct Upstreams {
     spools: Spools,
     streams: Streams,
     whole_blob: Duration,
+    /// How long a transfer goes on without a caller or peer.
+    pub(crate) abandon_after: Duration,
 }
 
 impl Upstreams {
@@ -208,6 +210,7 @@ impl Upstreams {
             spools,
             streams,
             whole_blob,
+            abandon_after: extra.abandon_after,
         })
     }
 
@@ -248,8 +251,14 @@ impl Upstreams {
 
     /// Closes the spools and responses that nothing has used for a while; with `now`, all spools that nothing reads.
     pub(crate) fn close_idle(&self, now: bool) {
+        self.spools.end_abandoned(self.abandon_after);
         self.spools.close_idle(now);
         self.streams.close_idle();
+    }
+
+    /// Lets the running spools of a blob end with their last reader: its callers have left long ago.
+    pub(super) fn give_up(&self, blob: &Digest) {
+        self.spools.give_up(&blob.to_string());
     }
 
     /// Describes the recent failures of the configured upstreams.
@@ -349,7 +358,10 @@ impl Upstreams {
         let kept = whole.clone();
         tokio::spawn(async move {
             let why = loop {
-                let bytes = match body.next().await {
+                let Some(next) = kept.abandoned.run_until_cancelled(body.next()).await else {
+                    break Some("ignored the range, and no caller waited for the whole blob".to_owned());
+                };
+                let bytes = match next {
                     Ok(Some(bytes)) => bytes,
                     Ok(None) => break None,
                     Err(error) => break Some(error.to_string()),

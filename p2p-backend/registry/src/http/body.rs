@@ -10,6 +10,9 @@ use super::HttpError;
 use super::error::root_cause;
 use super::lanes::Lane;
 
+/// For all of a token or an error message. Background tasks read them too, and a body that drips never stalls.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A response body with a stall timeout.
 pub struct Body {
     pub(super) host: String,
@@ -39,6 +42,11 @@ impl Body {
         outcome.map_err(|error| HttpError::Broken { host: self.host.clone(), reason: root_cause(&error) })
     }
 
+    /// Like [`Body::beginning`], for a token or an error message. One that takes too long is empty and incomplete.
+    pub(crate) async fn message(self, limit: usize) -> (Bytes, bool) {
+        tokio::time::timeout(MESSAGE_TIMEOUT, self.beginning(limit)).await.unwrap_or((Bytes::new(), false))
+    }
+
     /// Returns up to `limit` bytes, and whether the body is complete. An error ends the read early.
     pub async fn beginning(mut self, limit: usize) -> (Bytes, bool) {
         let mut held = Vec::new();
@@ -52,5 +60,24 @@ impl Body {
         let whole = held.len() <= limit;
         held.truncate(limit);
         (held.into(), whole)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt as _, stream};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn dripping_message_is_given_up() {
+        let pause = Duration::from_secs(7);
+        let drips = stream::repeat("x").then(move |text| async move {
+            tokio::time::sleep(pause).await;
+            std::io::Result::Ok(text)
+        });
+        let response = http::Response::new(reqwest::Body::wrap_stream(drips)).into();
+        let body = Body { host: String::new(), stall: 2 * pause, response, lane: None };
+        assert_eq!(body.message(100).await, (Bytes::new(), false));
     }
 }

@@ -308,7 +308,7 @@ impl Client {
         let by_mirror = headers.get("x-dragonfly-error-type").is_some_and(|value| value == "proxy");
         let (body, _) = match *method {
             Method::HEAD => (Bytes::new(), true),
-            _ => self.http().body(response).beginning(MAX_ERROR_BODY).await,
+            _ => self.http().body(response).message(MAX_ERROR_BODY).await,
         };
         let mut refusal = Refusal { method: method.clone(), url, status, retry_after, challenges, by_mirror, body };
         if self.objects().is_some() {

@@ -255,7 +255,7 @@ impl Identity {
     async fn read(&self, method: Method, response: Response) -> Result<Token, RegistryError> {
         let (url, status) = (loggable(response.url()), response.status());
         let wait = retry_after(response.headers(), std::time::SystemTime::now());
-        let (body, whole) = self.http.body(response).beginning(MAX_RESPONSE).await;
+        let (body, whole) = self.http.body(response).message(MAX_RESPONSE).await;
         if !status.is_success() {
             return Err(RegistryError::Refused(Box::new(Refusal {
                 method,

@@ -88,6 +88,10 @@ impl Downloads {
         self.blobs.remove(&object);
     }
 
+    pub(crate) fn objects(&self) -> impl Iterator<Item = Object> {
+        self.blobs.keys().copied()
+    }
+
     pub(crate) fn get(&self, at: Place) -> Option<&Download> {
         self.blobs.get(&at.object)?.downloads.get(&at.piece)
     }

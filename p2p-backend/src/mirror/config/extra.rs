@@ -14,6 +14,7 @@ use super::ConfigError;
 use super::proxy::ProxyConfig;
 use super::source::{self, SourceConfig};
 use super::written::WrittenTimeouts;
+use crate::transfer::abandonment::ABANDON_AFTER;
 
 /// More settings from the same file. Adding them to [`Config`](super::Config) would break programs that build it with struct literals.
 #[derive(Debug, Clone)]
@@ -33,6 +34,8 @@ pub struct ExtraConfig {
     /// On the status page.
     pub(crate) show_private_names: bool,
     pub(crate) proxy: ProxyConfig,
+    /// How long a transfer goes on without a caller or peer. It has no key; tests shorten it.
+    pub(crate) abandon_after: Duration,
 }
 
 impl Default for ExtraConfig {
@@ -46,6 +49,7 @@ impl Default for ExtraConfig {
             trust_peer_sums: false,
             show_private_names: false,
             proxy: ProxyConfig::default(),
+            abandon_after: ABANDON_AFTER,
         }
     }
 }
@@ -103,6 +107,7 @@ impl ExtraConfig {
             trust_peer_sums: file.trust_peer_sums,
             show_private_names: file.show_private_names,
             proxy: file.proxy,
+            abandon_after: ABANDON_AFTER,
         })
     }
 }

@@ -99,7 +99,10 @@ pub(super) async fn revision(
     if let (true, Some(commit), Some(_)) = (is_named, document.header(COMMIT), document.header(SMALL)) {
         let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
         let (own, question) = (source.clone(), about_tree(source, place.root_at(commit), WHOLE, &credential));
-        source.driver.spawn(async move { drop(own.document(question).await) });
+        // This task would count as a caller for ever; the request outlives it.
+        source
+            .driver
+            .spawn(async move { drop(tokio::time::timeout(own.timeouts.headers, own.document(question)).await) });
     }
     Ok(respond(&document))
 }

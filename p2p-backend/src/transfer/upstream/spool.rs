@@ -18,6 +18,7 @@ use http::HeaderValue;
 use nydus_registry::private;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::UpstreamError;
 use crate::cache::lock;
@@ -47,6 +48,10 @@ pub(super) struct Spool {
     used: Mutex<Instant>,
     /// Copying into the cache has started.
     taken: AtomicBool,
+    /// No caller is behind its present readers.
+    is_given_up: AtomicBool,
+    /// Ends the download.
+    pub(super) abandoned: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -76,7 +81,29 @@ impl Spools {
     pub(super) fn find(&self, name: &str) -> Option<Arc<Spool>> {
         let whole = lock(&self.all).get(name).filter(|whole| whole.is_usable())?.clone();
         whole.touch();
+        whole.is_given_up.store(false, Ordering::Relaxed);
         Some(whole)
+    }
+
+    /// Marks the spools whose name ends with `digest`.
+    pub(super) fn give_up(&self, digest: &str) {
+        for (_, whole) in lock(&self.all).iter().filter(|(name, _)| name.ends_with(digest)) {
+            whole.is_given_up.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Ends the downloads that have had no reader for `limit`, or have none and are given up.
+    pub(super) fn end_abandoned(&self, limit: Duration) {
+        lock(&self.all).retain(|name, whole| {
+            let is_due = whole.is_given_up.load(Ordering::Relaxed) || lock(&whole.used).elapsed() >= limit;
+            if whole.flow.receiver_count() > 0 {
+                whole.touch();
+            } else if is_due && whole.flow.borrow().end.is_none() {
+                tracing::debug!(name, "spool without a caller given up");
+                whole.abandoned.cancel();
+            }
+            !whole.abandoned.is_cancelled()
+        });
     }
 
     /// Closes the idle spools; with `now`, all that nothing reads or writes.
@@ -118,6 +145,8 @@ impl Spools {
             callers: Mutex::default(),
             used: Mutex::new(Instant::now()),
             taken: AtomicBool::new(false),
+            is_given_up: AtomicBool::new(false),
+            abandoned: CancellationToken::new(),
         });
         all.insert(name.to_owned(), whole.clone());
         Ok((whole, true))
