@@ -39,8 +39,10 @@ impl Body {
     /// Returns the rest of the body if that has at most `limit` bytes. [`Body::next`] still returns all of them.
     #[doc(hidden)]
     pub async fn peek(&mut self, limit: usize) -> Result<Option<&[u8]>, HttpError> {
+        let end = tokio::time::Instant::now() + MESSAGE_TIMEOUT;
         while self.peeked.len() <= limit {
-            match self.receive().await? {
+            let received = tokio::time::timeout_at(end, self.receive()).await;
+            match received.map_err(|_| HttpError::Stalled { host: self.host.clone(), limit: MESSAGE_TIMEOUT })?? {
                 Some(bytes) => self.peeked.extend_from_slice(&bytes),
                 None => return Ok(Some(&self.peeked)),
             }
@@ -95,7 +97,8 @@ mod tests {
             std::io::Result::Ok(text)
         });
         let response = http::Response::new(reqwest::Body::wrap_stream(drips)).into();
-        let body = Body { host: String::new(), stall: 2 * pause, response, lane: None };
+        let mut body = Body { host: String::new(), stall: 2 * pause, response, lane: None, peeked: Vec::new() };
+        assert!(matches!(body.peek(100).await, Err(HttpError::Stalled { limit: MESSAGE_TIMEOUT, .. })));
         assert_eq!(body.message(100).await, (Bytes::new(), false));
     }
 }
