@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Bytes enter as [`Verified`](nydus_rafs::Verified) under a claim, and leave under a pin. An image reads only bytes that matched the
-//! digest in its own bootstrap.
+//! digest in its own bootstrap or, if that has none, bytes from its own repository (`identity`).
 //!
 //! The limits: `room` admits writes, `evictor` measures and decides how much must go, `eviction` chooses it, `blob::removal` punches it out.
 
@@ -20,6 +20,7 @@ mod evictor;
 mod export;
 mod file;
 mod history;
+mod identity;
 mod inventory;
 mod layout;
 mod maintenance;
@@ -39,6 +40,7 @@ pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
 pub(crate) use directory::CacheDir;
 pub use directory::CacheError;
 pub(crate) use eviction::{Availability, Images};
+pub(crate) use identity::Scope;
 pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
 pub(crate) use state::{ChunkState, Event};

@@ -1,6 +1,6 @@
 //! The cache of one blob, shared by the images of this process whose chunk tables agree.
 //!
-//! Images share a chunk if its plain range and digest are equal. An image that conflicts with an open one gets a separate cache file. One
+//! Images share a chunk if its plain range and [`Identity`] are equal. An image that conflicts with an open one gets a separate cache file. One
 //! that conflicts only with old records replaces them; they are erased before their bytes are overwritten.
 
 mod removal;
@@ -19,7 +19,9 @@ use super::chunk_map::{Record, overlapping};
 use super::claim::{Claim, Claims};
 use super::directory::Shared;
 use super::file::{CacheFile, MODIFIED, Written};
+use super::identity::{Identity, Scope};
 use super::layout::{BLOCK, Layout, same_bytes};
+use super::memory::Key;
 use super::ranges;
 use super::state::{ChunkState, Slot, millis};
 use super::unread::Unread;
@@ -128,7 +130,7 @@ impl BlobCache {
         self.exclusively(|layouts| {
             if self.file().is_none() {
                 self.set_file(Some(Arc::new(file)));
-                if self.load_states(layouts.iter().flat_map(|it| it.chunks().iter().zip(it.slots()))).is_err() {
+                if self.load_states(layouts.iter().flat_map(|layout| layout.entries())).is_err() {
                     self.set_file(None);
                 }
             }
@@ -155,26 +157,32 @@ impl BlobCache {
     }
 
     /// Returns the layout for an image's chunks, which are sorted and do not overlap.
-    pub(super) fn adopt(&self, chunks: &[Chunk]) -> Result<Arc<Layout>, Conflict> {
+    pub(super) fn adopt(&self, chunks: &[Chunk], scope: Scope) -> Result<Arc<Layout>, Conflict> {
         let (mut layouts, open) = self.lock_layouts();
-        if let Some(same) = open.iter().find(|layout| layout.chunks() == chunks) {
+        if let Some(same) = open.iter().find(|layout| layout.chunks() == chunks && layout.is_open_to(scope)) {
             return Ok(same.clone());
         }
         let mut slots: Vec<Option<Arc<Slot>>> = vec![None; chunks.len()];
         for layout in &open {
-            share(layout, chunks, &mut slots)?;
+            share(layout, chunks, scope, &mut slots)?;
         }
         let new = chunks.iter().zip(&mut slots).filter(|(_, slot)| slot.is_none());
-        let new: Vec<_> =
-            new.map(|(chunk, slot)| (chunk, &*slot.insert(Arc::new(Slot::new(ChunkState::Absent))))).collect();
+        let new: Vec<_> = new
+            .map(|(chunk, slot)| {
+                (chunk, Identity::of(chunk, scope), &*slot.insert(Arc::new(Slot::new(ChunkState::Absent))))
+            })
+            .collect();
         self.load_states(new.into_iter())?;
-        let layout = Arc::new(Layout::new(chunks.to_vec(), slots.into_iter().flatten().collect()));
+        let layout = Arc::new(Layout::new(chunks.to_vec(), slots.into_iter().flatten().collect(), scope));
         layouts.push(Arc::downgrade(&layout));
         Ok(layout)
     }
 
     /// Loads the state of absent chunks from the chunk map, and erases records that conflict with them.
-    fn load_states<'c>(&self, chunks: impl Iterator<Item = (&'c Chunk, &'c Arc<Slot>)>) -> Result<(), Conflict> {
+    fn load_states<'c>(
+        &self,
+        chunks: impl Iterator<Item = (&'c Chunk, Identity, &'c Arc<Slot>)>,
+    ) -> Result<(), Conflict> {
         let file = self.file();
         let Some(map) = file.as_deref().and_then(CacheFile::map) else { return Ok(()) };
         let records = map.records().map_err(|error| {
@@ -182,9 +190,9 @@ impl BlobCache {
             Conflict
         })?;
         let (mut found, mut conflicting) = (Vec::new(), Vec::new());
-        for (chunk, slot) in chunks {
+        for (chunk, identity, slot) in chunks {
             match records.get(&chunk.plain.start) {
-                Some(one) if one.matches(chunk) => found.push((slot, self.initial_state(one, chunk))),
+                Some(one) if one.matches(chunk, identity) => found.push((slot, self.initial_state(one, chunk))),
                 _ => conflicting.extend(overlapping(&records, &chunk.plain).iter().map(|at| records[at].plain.clone())),
             }
         }
@@ -224,7 +232,9 @@ impl BlobCache {
     }
 
     pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
-        let Some((bytes, checked)) = self.shared.memory.get(self.key(claim.chunk())) else { return Err(claim) };
+        let Some((bytes, checked)) = self.shared.memory.get(&self.key(claim.chunk(), claim.identity())) else {
+            return Err(claim);
+        };
         self.store(claim, &bytes, checked, false);
         Ok(bytes)
     }
@@ -238,7 +248,7 @@ impl BlobCache {
             self.reopen();
             let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
             let Some(file) = self.file() else { break };
-            match file.write(claim.chunk(), bytes, checked, is_bulk) {
+            match file.write(claim.chunk(), claim.identity(), bytes, checked, is_bulk) {
                 Ok(Written::Yes) => {
                     self.touch([&**claim.slot()]);
                     claim.commit();
@@ -261,7 +271,7 @@ impl BlobCache {
                 }
             }
         }
-        self.shared.memory.put(self.key(claim.chunk()), (bytes.clone(), checked));
+        self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (bytes.clone(), checked));
         drop(claim);
         Stored::Memory
     }
@@ -270,12 +280,12 @@ impl BlobCache {
         &self.shared.unread
     }
 
-    pub(super) fn is_in_memory(&self, chunk: &Chunk) -> bool {
-        self.shared.memory.get(self.key(chunk)).is_some()
+    pub(super) fn is_in_memory(&self, chunk: &Chunk, identity: Identity) -> bool {
+        self.shared.memory.get(&self.key(chunk, identity)).is_some()
     }
 
-    fn key(&self, chunk: &Chunk) -> (usize, u64) {
-        (std::ptr::from_ref(self).addr(), chunk.plain.start)
+    fn key(&self, chunk: &Chunk, identity: Identity) -> Key {
+        (std::ptr::from_ref(self).addr(), chunk.plain.clone(), identity)
     }
 
     /// Marks all ready chunks as unverified.
@@ -325,7 +335,7 @@ impl BlobCache {
         claim.publish(bytes.clone());
         let _shared = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
         if self.invalidations() == invalidations {
-            file.record(claim.chunk(), true);
+            file.record(claim.chunk(), claim.identity(), true);
             claim.commit();
         }
         Ok(bytes)
@@ -376,14 +386,16 @@ impl Drop for BlobCache {
 }
 
 /// Reuses the slots of the chunks that `layout` has too.
-fn share(layout: &Layout, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
+fn share(layout: &Layout, chunks: &[Chunk], scope: Scope, slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
     let mut at = 0;
     for (chunk, slot) in chunks.iter().zip(slots) {
         while at < layout.chunks().len() && layout.chunk(at).plain.end <= chunk.plain.start {
             at += 1;
         }
         match layout.chunks().get(at) {
-            Some(other) if same_bytes(other, chunk) => *slot = Some(layout.slot(at).clone()),
+            Some(other) if same_bytes(other, chunk) && layout.identity(at) == Identity::of(chunk, scope) => {
+                *slot = Some(layout.slot(at).clone());
+            }
             Some(other) if other.plain.start < chunk.plain.end => return Err(Conflict),
             _ => {}
         }

@@ -17,7 +17,7 @@
 //!       0    8  first plain byte
 //!       8    4  plain bytes
 //!      12    4  session that wrote it
-//!      16   32  digest of the plain bytes
+//!      16   32  digest of the plain bytes; for algorithm 0 the scope, or zeros, which match no image
 //!      48    1  digest algorithm: 1 BLAKE3, 2 SHA-256, 0 none (the image has no digests)
 //!      49    1  1 if the bytes were checked against the digest
 //!      50    6  zeros
@@ -52,6 +52,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nydus_rafs::{Algorithm, BlobId, Chunk, Digest};
 
+use super::identity::{Identity, Scope};
+
 const MAGIC: [u8; 8] = *b"SHOALRDY";
 const VERSION: u32 = 1;
 const HEADER: usize = 128;
@@ -79,7 +81,7 @@ pub(super) struct ChunkMap {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) plain: Range<u64>,
-    pub(super) digest: Option<(Algorithm, Digest)>,
+    pub(super) identity: Identity,
     /// The bytes were compared with the digest when they were written.
     pub(super) verified: bool,
     /// The record is covered by a valid seal, or was written by this process.
@@ -89,9 +91,9 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Returns whether the record has the range and digest of `chunk`.
-    pub(super) fn matches(&self, chunk: &Chunk) -> bool {
-        self.plain == chunk.plain && self.digest == chunk.digest.map(|digest| (chunk.algorithm, digest))
+    /// Returns whether the record has the range and identity of `chunk`.
+    pub(super) fn matches(&self, chunk: &Chunk, identity: Identity) -> bool {
+        self.plain == chunk.plain && self.identity == identity
     }
 }
 
@@ -162,19 +164,19 @@ impl Header {
     }
 }
 
-fn encode(blob: &BlobId, chunk: &Chunk, verified: bool, session: u32) -> [u8; RECORD] {
+fn encode(blob: &BlobId, chunk: &Chunk, identity: Identity, verified: bool, session: u32) -> [u8; RECORD] {
     let mut bytes = [0; RECORD];
     let len = u32::try_from(chunk.plain.end - chunk.plain.start).unwrap_or(u32::MAX);
     bytes[..8].copy_from_slice(&chunk.plain.start.to_le_bytes());
     bytes[8..12].copy_from_slice(&len.to_le_bytes());
     bytes[12..16].copy_from_slice(&session.to_le_bytes());
-    if let Some(digest) = chunk.digest {
-        bytes[16..48].copy_from_slice(&digest.0);
-        bytes[48] = match chunk.algorithm {
-            Algorithm::Blake3 => 1,
-            Algorithm::Sha256 => 2,
-        };
-    }
+    let (algorithm, digest) = match identity {
+        Identity::Scope(Scope(digest)) => (0, digest),
+        Identity::Digest(Algorithm::Blake3, digest) => (1, digest),
+        Identity::Digest(Algorithm::Sha256, digest) => (2, digest),
+    };
+    bytes[16..48].copy_from_slice(&digest.0);
+    bytes[48] = algorithm;
     bytes[49] = u8::from(verified);
     let sum = checksum(blob, &bytes[..56]);
     bytes[56..].copy_from_slice(&sum);
@@ -189,14 +191,14 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
     }
     let (start, len) = (u64_at(bytes, 0), u64::from(u32_at(bytes, 8)));
     let digest = Digest(bytes[16..48].try_into().expect("32 bytes are 32 bytes"));
-    let digest = match bytes[48] {
-        0 => None,
-        1 => Some((Algorithm::Blake3, digest)),
-        2 => Some((Algorithm::Sha256, digest)),
+    let identity = match bytes[48] {
+        0 => Identity::Scope(Scope(digest)),
+        1 => Identity::Digest(Algorithm::Blake3, digest),
+        2 => Identity::Digest(Algorithm::Sha256, digest),
         _ => return None,
     };
     let plain = start..start.checked_add(len)?;
-    Some((Record { plain, digest, verified: bytes[49] == 1, is_trusted: false, at }, u32_at(bytes, 12)))
+    Some((Record { plain, identity, verified: bytes[49] == 1, is_trusted: false, at }, u32_at(bytes, 12)))
 }
 
 impl ChunkMap {
@@ -330,11 +332,11 @@ impl ChunkMap {
     }
 
     /// Records a chunk whose data has been written.
-    pub(super) fn append(&self, chunk: &Chunk, verified: bool) -> io::Result<()> {
+    pub(super) fn append(&self, chunk: &Chunk, identity: Identity, verified: bool) -> io::Result<()> {
         // Read after the data was written: a seal that covers this session syncs the data (see `seal`).
         let session = self.session.load(Ordering::SeqCst);
         let at = self.end.fetch_add(RECORD as u64, Ordering::AcqRel);
-        self.file.write_all_at(&encode(&self.blob, chunk, verified, session), at)
+        self.file.write_all_at(&encode(&self.blob, chunk, identity, verified, session), at)
     }
 
     /// Durably erases the records that `keep` rejects, superseded ones included, before their bytes are overwritten or freed.

@@ -11,6 +11,7 @@ use nydus_registry::Priority;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::identity::Identity;
 use super::layout::Layout;
 use super::state::{ChunkState, Slot};
 
@@ -160,6 +161,10 @@ impl Claim {
         self.layout.chunk(self.at)
     }
 
+    pub(super) fn identity(&self) -> Identity {
+        self.layout.identity(self.at)
+    }
+
     pub(super) fn slot(&self) -> &Arc<Slot> {
         self.layout.slot(self.at)
     }
@@ -218,7 +223,7 @@ mod tests {
             crc32: None,
         };
         let slots = states.iter().map(|&state| Arc::new(Slot::new(state))).collect();
-        Arc::new(Layout::new((0..states.len()).map(chunk).collect(), slots))
+        Arc::new(Layout::new((0..states.len()).map(chunk).collect(), slots, crate::cache::Scope::of("")))
     }
 
     fn claimed(result: ClaimResult) -> Claim {

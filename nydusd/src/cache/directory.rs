@@ -14,6 +14,7 @@ use super::blob::BlobCache;
 use super::eviction::{Checks, Images};
 use super::file::{self, CacheFile};
 use super::history::History;
+use super::identity::Scope;
 use super::inventory::{Entry, allocated};
 use super::memory::MemoryFallback;
 use super::room::Room;
@@ -175,7 +176,12 @@ impl CacheDir {
 
     /// Opens a blob for an image with this chunk table. A cache file that cannot be created or locked is no error: the blob is then read
     /// through memory.
-    pub(crate) fn open_blob(&self, info: &BlobInfo, table: &ChunkTable) -> Result<CachedBlob, CacheError> {
+    pub(crate) fn open_blob(
+        &self,
+        info: &BlobInfo,
+        table: &ChunkTable,
+        scope: Scope,
+    ) -> Result<CachedBlob, CacheError> {
         let invalid = |why| CacheError::Table { blob: info.id.clone(), why };
         let chunks = layout::validate(table).map_err(invalid)?;
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
@@ -185,7 +191,7 @@ impl CacheDir {
             !caches.is_empty()
         });
         let caches = blobs.entry(info.id.clone()).or_default();
-        let view = |cache: Arc<BlobCache>| cache.adopt(&chunks).ok().map(|layout| CachedBlob { cache, layout });
+        let view = |cache: Arc<BlobCache>| cache.adopt(&chunks, scope).ok().map(|layout| CachedBlob { cache, layout });
         if let Some(shared) = caches.iter().filter_map(Weak::upgrade).find_map(view) {
             if let Some(file) = shared.cache.file().is_none().then(|| self.open_file(&info.id, size, false)).flatten() {
                 shared.cache.attach(file);
@@ -267,26 +273,34 @@ impl CacheDir {
     }
 
     /// Returns the table of `size` bytes that [`Self::save_table`] wrote; `None` if it is missing or damaged.
-    pub(crate) fn load_table(&self, blob: &BlobId, size: u64) -> Option<Vec<u8>> {
-        let bytes = input::read(&self.path()?.join(format!("{blob}.table")), 32 + size).ok()?;
+    /// Without a `scope` it is that of an earlier release, which may stem from any repository.
+    pub(crate) fn load_table(&self, blob: &BlobId, scope: Option<Scope>, size: u64) -> Option<Vec<u8>> {
+        let bytes = input::read(&self.path()?.join(table_name(blob, scope)), 32 + size).ok()?;
         let (checksum, table) = bytes.split_first_chunk::<32>()?;
         (Algorithm::Blake3.digest(table).0 == *checksum).then(|| table.to_vec())
     }
 
-    /// Writes `<id>.table`: the BLAKE3 of a blob's chunk table, then the table as stored in the blob.
-    pub(crate) fn save_table(&self, blob: &BlobId, table: &[u8]) -> io::Result<()> {
+    /// Writes `<id>.table.<scope>`: the BLAKE3 of a blob's chunk table, then the table as stored in the blob.
+    pub(crate) fn save_table(&self, blob: &BlobId, scope: Scope, table: &[u8]) -> io::Result<()> {
         let Some(dir) = self.path().filter(|_| self.keeps_files()) else { return Ok(()) };
         // With this prefix, a leftover is removed with the blob's other files.
         let mut file = tempfile::Builder::new().prefix(&format!("{blob}.table.")).tempfile_in(dir)?;
         file.write_all(&Algorithm::Blake3.digest(table).0)?;
         file.write_all(table)?;
-        file.persist(dir.join(format!("{blob}.table"))).map(drop).map_err(|error| error.error)
+        file.persist(dir.join(table_name(blob, Some(scope)))).map(drop).map_err(|error| error.error)
     }
 
     /// Ends the evictor, and syncs and seals all open blobs, so that the next process need not verify them. Blocks.
     pub(crate) fn close(&self) {
         self.shared.room.close();
         self.open_files().values().for_each(|cache| cache.close());
+    }
+}
+
+fn table_name(blob: &BlobId, scope: Option<Scope>) -> String {
+    match scope {
+        Some(scope) => format!("{blob}.table.{scope}"),
+        None => format!("{blob}.table"),
     }
 }
 

@@ -32,6 +32,7 @@ use xattr::FileExt as _;
 
 use super::chunk_map::{ChunkMap, Record};
 use super::export::is_exported;
+use super::identity::Identity;
 use super::inventory::allocated;
 use super::layout::MAX_PLAIN;
 use super::state::millis;
@@ -238,7 +239,14 @@ impl CacheFile {
     }
 
     /// Writes the plain bytes of a chunk and records it.
-    pub(super) fn write(&self, chunk: &Chunk, bytes: &[u8], verified: bool, is_bulk: bool) -> io::Result<Written> {
+    pub(super) fn write(
+        &self,
+        chunk: &Chunk,
+        identity: Identity,
+        bytes: &[u8],
+        verified: bool,
+        is_bulk: bool,
+    ) -> io::Result<Written> {
         // The kernel serializes writers too.
         let mut mtime = self.mtime();
         // A write beyond a truncation would turn the lost bytes into a hole, so the size is checked before and after.
@@ -257,7 +265,7 @@ impl CacheFile {
         if after.len() < self.size {
             return Ok(Written::Modified);
         }
-        self.record(chunk, verified);
+        self.record(chunk, identity, verified);
         Ok(Written::Yes)
     }
 
@@ -318,7 +326,7 @@ impl CacheFile {
 
     /// Returns whether the bytes of a record are readable and match its digest; `None` if it has none.
     pub(super) fn holds(&self, record: &Record) -> Option<bool> {
-        let (algorithm, digest) = record.digest?;
+        let Identity::Digest(algorithm, digest) = record.identity else { return None };
         let mut bytes = vec![0; (record.plain.end - record.plain.start).min(MAX_PLAIN) as usize];
         Some(self.read(&mut bytes, record.plain.start).is_ok() && algorithm.digest(&bytes) == digest)
     }
@@ -359,10 +367,10 @@ impl CacheFile {
     }
 
     /// Records that the data file holds a chunk.
-    pub(super) fn record(&self, chunk: &Chunk, verified: bool) {
+    pub(super) fn record(&self, chunk: &Chunk, identity: Identity, verified: bool) {
         self.unsealed.store(true, Ordering::Release);
         if let Some(map) = &self.map
-            && let Err(error) = map.append(chunk, verified)
+            && let Err(error) = map.append(chunk, identity, verified)
         {
             // The next process fetches the chunk again.
             tracing::debug!(path = %self.path.display(), chunk = chunk.index.0, %error, "cannot write chunk map");

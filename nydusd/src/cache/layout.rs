@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use nydus_rafs::{Chunk, ChunkTable};
 
+use super::identity::{Identity, Scope};
 use super::state::Slot;
 
 /// Twice the format's limit, for builders that round up.
@@ -22,6 +23,7 @@ pub(crate) const BLOCK: u64 = 4096;
 pub(crate) struct Layout {
     chunks: Box<[Chunk]>,
     slots: Box<[Arc<Slot>]>,
+    scope: Scope,
 }
 
 /// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
@@ -71,9 +73,22 @@ pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
 }
 
 impl Layout {
-    pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>) -> Self {
+    pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>, scope: Scope) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
-        Self { chunks: chunks.into(), slots: slots.into() }
+        Self { chunks: chunks.into(), slots: slots.into(), scope }
+    }
+
+    pub(super) fn identity(&self, at: usize) -> Identity {
+        Identity::of(self.chunk(at), self.scope)
+    }
+
+    /// Returns whether an image of `scope` may use all these chunks.
+    pub(super) fn is_open_to(&self, scope: Scope) -> bool {
+        self.scope == scope || self.chunks.iter().all(|chunk| chunk.digest.is_some())
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&Chunk, Identity, &Arc<Slot>)> {
+        (0..self.chunks.len()).map(|at| (self.chunk(at), self.identity(at), self.slot(at)))
     }
 
     pub(crate) fn chunks(&self) -> &[Chunk] {

@@ -4,20 +4,23 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 
+use super::identity::Identity;
+
 /// Bytes, for all blobs of a directory.
 pub(super) const CAPACITY: usize = 32 << 20;
 /// What an entry takes besides its bytes.
-const OVERHEAD: usize = 128;
+const OVERHEAD: usize = 208;
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The address of the `BlobCache`, and the chunk's plain offset.
-type Key = (usize, u64);
+/// The address of the `BlobCache`, and the chunk's plain range and identity: an entry outlives the image that has read it.
+pub(super) type Key = (usize, Range<u64>, Identity);
 /// Plain bytes, and whether they were compared with a digest.
 type Value = (Bytes, bool);
 
@@ -44,7 +47,7 @@ impl MemoryFallback {
             return;
         }
         entries.bytes += value.0.len() + OVERHEAD;
-        entries.chunks.insert(key, value);
+        entries.chunks.insert(key.clone(), value);
         entries.order.push_back(key);
         while entries.bytes > CAPACITY
             && entries.order.len() > 1
@@ -54,14 +57,14 @@ impl MemoryFallback {
         }
     }
 
-    pub(super) fn get(&self, key: Key) -> Option<Value> {
-        self.lock().chunks.get(&key).cloned()
+    pub(super) fn get(&self, key: &Key) -> Option<Value> {
+        self.lock().chunks.get(key).cloned()
     }
 
     pub(super) fn invalidate(&self, cache: usize) {
         let mut entries = self.lock();
-        entries.order.retain(|(other, _)| *other != cache);
-        entries.chunks.retain(|(other, _), _| *other != cache);
+        entries.order.retain(|(other, ..)| *other != cache);
+        entries.chunks.retain(|(other, ..), _| *other != cache);
         entries.chunks.shrink_to_fit();
         entries.bytes = entries.chunks.values().map(|(bytes, _)| bytes.len() + OVERHEAD).sum();
     }

@@ -60,7 +60,7 @@ impl CachedBlob {
 
     /// Returns whether the memory fallback has a chunk.
     pub(crate) fn is_in_memory(&self, at: usize) -> bool {
-        self.cache.is_in_memory(self.layout.chunk(at))
+        self.cache.is_in_memory(self.layout.chunk(at), self.layout.identity(at))
     }
 
     /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which are checked when read.

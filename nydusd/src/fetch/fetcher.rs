@@ -50,7 +50,9 @@ impl Fetcher {
     ) -> Result<Arc<Self>, CacheError> {
         let (table, cached) = match table {
             // The layout has the chunks from now on.
-            Table::Known(known) => (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known)?)),
+            Table::Known(known) => {
+                (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known, source.scope())?))
+            }
             lazy @ Table::Lazy(_) => (lazy, None),
         };
         let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
@@ -77,7 +79,9 @@ impl Fetcher {
 
     /// Fetches the chunk table if needed.
     pub(crate) async fn cached(&self) -> Result<&CachedBlob, ReadError> {
-        let open = |table: &ChunkTable| self.context.dir.open_blob(&self.info, table).map_err(ReadError::Table);
+        let open = |table: &ChunkTable| {
+            self.context.dir.open_blob(&self.info, table, self.source.scope()).map_err(ReadError::Table)
+        };
         let load = async || match &self.table {
             Table::Known(table) => open(table),
             Table::Lazy(fetch) => open(&fetch().await?),

@@ -8,10 +8,15 @@ use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
 
+use crate::cache::Scope;
+
 /// Serves the stored bytes of blobs.
 pub(crate) trait Source: Debug + Send + Sync {
     /// Sources with the same host share a fetch queue.
     fn host(&self) -> String;
+
+    /// Sources with the same scope share cached data that no digest covers.
+    fn scope(&self) -> Scope;
 
     /// Returns whether a mirror fetches a whole piece for any byte of it.
     fn fetches_whole_pieces(&self) -> bool;
@@ -30,6 +35,10 @@ pub(crate) trait Source: Debug + Send + Sync {
 impl Source for Route {
     fn host(&self) -> String {
         self.host().map_or_else(|| self.place(), str::to_owned)
+    }
+
+    fn scope(&self) -> Scope {
+        Scope::of(&self.place())
     }
 
     fn fetches_whole_pieces(&self) -> bool {

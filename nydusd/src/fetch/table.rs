@@ -3,6 +3,8 @@
 //! The bootstrap describes native blobs. For batches, gzip streams and blobs that it does not describe, the first read needs the blob's
 //! own table. That is looked for in the cache directory, so that a cached image needs no source after a restart; then beside the
 //! bootstrap, where bootstrap layers put it; then in the blob. It needs no trust: chunks are verified against the bootstrap's digests.
+//!
+//! A saved table serves only its repository: a wrong one fails reads, and that of a gzip stream holds plain bytes.
 
 use std::fmt;
 use std::ops::Range;
@@ -16,6 +18,7 @@ use nydus_rafs::{BlobInfo, ChunkTable, FormatError};
 use nydus_registry::{Route, Urgency, input};
 
 use super::error::ReadError;
+use super::source::Source as _;
 use crate::cache::CacheDir;
 
 /// A larger table file beside the bootstrap is ignored. The seek points of a gzip layer take up to 6 % of its size.
@@ -87,7 +90,7 @@ impl Loader {
         let table = table.map_err(|source| ReadError::TableFormat { blob: blob(), source })?;
         // The reader does not wait for the disk.
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = self.dir.save_table(&self.info.id, &stored) {
+            if let Err(error) = self.dir.save_table(&self.info.id, self.route.scope(), &stored) {
                 tracing::warn!(blob = %self.info.id, %error, "cannot cache the chunk table; it is fetched again after a restart");
             }
         });
@@ -96,15 +99,29 @@ impl Loader {
 
     /// Ignores damaged files: some converters write empty ones.
     fn read_files(&self) -> Option<ChunkTable> {
-        let saved = self.dir.load_table(&self.info.id, self.stored.end - self.stored.start);
-        saved.and_then(|stored| self.with_digests(BlobTable::read(&self.info, &stored)).ok()).or_else(|| {
+        let saved = |scope| {
+            let stored = self.dir.load_table(&self.info.id, scope, self.stored.end - self.stored.start)?;
+            self.with_digests(BlobTable::read(&self.info, &stored)).ok()
+        };
+        let beside_bootstrap = || {
             let stated = self.info.table.as_ref()?.plain_size.saturating_add(PADDING);
             let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
-        })
+        };
+        let of_earlier_release = || if self.has_digests() { saved(None) } else { None };
+        saved(Some(self.route.scope())).or_else(beside_bootstrap).or_else(of_earlier_release)
+    }
+
+    fn has_digests(&self) -> bool {
+        self.known.all().iter().any(|chunk| chunk.digest.is_some())
     }
 
     fn with_digests(&self, table: Result<BlobTable, FormatError>) -> Result<ChunkTable, FormatError> {
-        table?.with_digests(&self.known)
+        let table = table?.with_digests(&self.known)?;
+        if !self.has_digests() {
+            return Ok(table);
+        }
+        // The others belong to deleted files, or a false table has moved them away from their digests.
+        Ok(ChunkTable::new(table.all().iter().filter(|chunk| chunk.digest.is_some()).cloned().collect()))
     }
 }

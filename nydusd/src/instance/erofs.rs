@@ -74,7 +74,7 @@ impl Instance {
     }
 }
 
-/// EROFS would serve any other bytes too. The table of a blob may also list chunks of deleted files, which have no digests.
+/// EROFS would serve any other bytes too.
 fn has_only_verified_chunks(loaded: &Loaded, blobs: &[&CachedBlob]) -> Result<bool, FormatError> {
     let bootstrap = &loaded.bootstrap;
     let (mut todo, mut seen) = (vec![bootstrap.root()], HashSet::from([bootstrap.root()]));

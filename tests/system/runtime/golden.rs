@@ -14,7 +14,7 @@ use nydus_tests::image::tree::{self, Record};
 use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{READY_TIMEOUT, bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 
@@ -193,6 +193,45 @@ fn local_chunk_table_replaces_blob_table() -> Result<()> {
         fs::remove_file(object)?;
     }
     ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &upstream, variant)
+}
+
+#[test]
+fn saved_chunk_table_serves_only_its_source() -> Result<()> {
+    if !met(&[Need::Root, Need::Fuse]) {
+        return Ok(());
+    }
+    let scratch = Scratch::new("saved-table")?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("the variant v6-zran")?;
+    let dir = scratch.dir("image")?;
+    let blob_dir = scratch.dir("blobs")?;
+    let bootstrap = dir.join("image.boot");
+    fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
+    let blob = Bootstrap::open(fs::read(&bootstrap)?)?.blobs()[0].clone();
+    let saved = || {
+        let mut paths = fs::read_dir(dir.join("cache")).ok()?.flatten().map(|entry| entry.path());
+        paths.find(|path| path.extension().is_some_and(|scope| scope.len() == blob.id.as_str().len()))
+    };
+    let mut first = Mounted::localfs(&bootstrap, &blob_dir, &dir)?;
+    ensure_matches(&first, &upstream, variant)?;
+    first.process.wait_until(READY_TIMEOUT, || saved().is_some())?;
+    first.process.stop(READY_TIMEOUT)?;
+    let read_from = |blobs: &Path| {
+        let mut mounted = Mounted::localfs(&bootstrap, blobs, &dir)?;
+        let outcome = ensure_matches(&mounted, &upstream, variant);
+        mounted.process.stop(READY_TIMEOUT)?;
+        anyhow::Ok(outcome)
+    };
+
+    fs::remove_file(blob_dir.join(blob.table_object().as_str()))?;
+    read_from(&blob_dir)??;
+    let other = scratch.path().join("other");
+    fs::rename(&blob_dir, &other)?;
+    ensure!(read_from(&other)?.is_err(), "the table of another source was used");
+    // The name under which earlier releases save it.
+    let table = saved().context("a saved table")?;
+    fs::rename(&table, table.with_extension(""))?;
+    read_from(&other)?
 }
 
 #[tokio::test(flavor = "multi_thread")]

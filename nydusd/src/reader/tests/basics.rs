@@ -265,7 +265,7 @@ fn removal_spares_open_blobs() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
-    fixture.store.context.dir.save_table(blob.id(), b"table").unwrap();
+    fixture.store.context.dir.save_table(blob.id(), blob.fetcher.source.scope(), b"table").unwrap();
     std::fs::write(dir.path().join(format!("{}.blob.data.chunk_map", blob.id())), "upstream's").unwrap();
     let [usage] = &crate::cache::usage(dir.path()).unwrap()[..] else { panic!("one blob expected") };
     assert_eq!((usage.blob.as_str(), usage.files.len()), (sample.info.id.as_str(), 4));

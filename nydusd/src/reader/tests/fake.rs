@@ -13,6 +13,7 @@ use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
+use crate::cache::Scope;
 use crate::fetch::Source;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +41,7 @@ pub(super) struct Request {
 
 #[derive(Debug, Default)]
 pub(super) struct Fake {
+    pub(super) repository: &'static str,
     pub(super) blobs: Mutex<HashMap<BlobId, Bytes>>,
     /// Consumed by the next requests, in order.
     pub(super) faults: Mutex<Vec<Fault>>,
@@ -55,6 +57,10 @@ pub(super) struct Fake {
 impl Source for Fake {
     fn host(&self) -> String {
         String::new()
+    }
+
+    fn scope(&self) -> Scope {
+        Scope::of(self.repository)
     }
 
     fn fetches_whole_pieces(&self) -> bool {

@@ -82,6 +82,59 @@ fn conflicting_records_are_replaced_while_open() {
     sample.check(&bystander, 0..4096);
 }
 
+/// Returns an image without digests, as of a raw tar. All have the same blob id and chunk table.
+fn raw(byte: u8) -> Sample {
+    let mut sample = Sample::new(1, &[4096]);
+    sample.plain.fill(byte);
+    sample.stored = sample.plain.clone().into();
+    let chunk = &mut sample.chunks[0];
+    chunk.codec = nydus_rafs::Codec::Plain;
+    chunk.stored = chunk.plain.clone();
+    chunk.digest = None;
+    sample
+}
+
+/// Reads and compares all of an image from `repository`. Returns its reader, and the number of requests.
+fn read_from(fixture: &Fixture, repository: &'static str, sample: &Sample) -> (Arc<BlobReader>, usize) {
+    let fake = Arc::new(Fake { repository, ..Fake::default() });
+    fake.blobs.lock().unwrap().insert(sample.info.id.clone(), sample.stored.clone());
+    let blob = fixture.store.blob_from(&sample.info, sample.table().into(), fake.clone()).unwrap();
+    sample.check(&blob, 0..sample.len());
+    let requests = fake.requests.lock().unwrap().len();
+    (blob, requests)
+}
+
+#[test]
+fn repositories_share_only_chunks_with_digests() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let _open = [read_from(&fixture, "one", &raw(1)), read_from(&fixture, "one", &Sample::small())];
+    assert_eq!(read_from(&fixture, "two", &raw(2)).1, 1);
+    assert_eq!(read_from(&fixture, "one", &raw(1)).1, 0);
+    assert_eq!(read_from(&fixture, "two", &Sample::small()).1, 0);
+}
+
+#[test]
+fn record_without_digest_serves_only_its_repository() {
+    let dir = tempfile::tempdir().unwrap();
+    for (repository, byte, expected) in [("one", 1, 1), ("one", 1, 0), ("two", 2, 1), ("one", 1, 1)] {
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let (blob, requests) = read_from(&fixture, repository, &raw(byte));
+        assert_eq!(requests, expected, "{repository}");
+        fixture.end(vec![blob]);
+    }
+}
+
+#[test]
+fn chunk_in_memory_serves_no_other_image() {
+    let in_memory = |_, runtime| Ok(Store::without_files(true, runtime));
+    let fixture = Fixture::over(in_memory, Path::new(""), exact(), Fake::default());
+    let _bystander = fixture.try_open(&raw(0), ChunkTable::default()).unwrap();
+    for (repository, sample) in [("one", raw(1)), ("two", raw(2)), ("two", Sample::new(1, &[4096]))] {
+        assert_eq!(read_from(&fixture, repository, &sample).1, 1);
+    }
+}
+
 #[test]
 fn second_process_gets_separate_copy() {
     let dir = tempfile::tempdir().unwrap();
