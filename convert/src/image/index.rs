@@ -3,6 +3,7 @@
 //! An index has the entries of the tar, not a tree. So one index serves at any place in any image, and the merge follows the same rules as
 //! a conversion. The snapshotter runs these commands as children, because their input is untrusted.
 
+mod check;
 mod format;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use crate::layer::{Layer, Rules};
 use crate::nydusify::bundle;
 use crate::overlay;
 use crate::recipe::Recipe;
+pub use check::check;
 use format::Index;
 
 /// Bytes of a command's heap.

@@ -39,6 +39,23 @@ pub(crate) enum Index {
         #[arg(long)]
         digest: Digest,
     },
+    /// Compare a bootstrap with the layers on standard input, and print the first difference as JSON
+    Check {
+        /// The bootstrap
+        #[arg(long)]
+        bootstrap: PathBuf,
+        /// The chain ID that the layers must have
+        #[arg(long)]
+        chain_id: Digest,
+        /// The sha256 and size of each layer, lowest first
+        #[arg(value_name = "LAYER:SIZE", required = true, value_parser = sized_layer)]
+        layers: Vec<(Digest, u64)>,
+    },
+}
+
+fn sized_layer(text: &str) -> Result<(Digest, u64), &'static str> {
+    let parsed = text.split_once(':').and_then(|(layer, size)| layer.parse().ok().zip(size.parse().ok()));
+    parsed.ok_or("give a digest of 64 hex digits and a size, separated by a colon")
 }
 
 fn source(text: &str) -> Result<Source, &'static str> {
@@ -58,5 +75,8 @@ pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
         }
         Index::Merge { output, sources } => index::merge(&sources, &output),
         Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
+        Index::Check { bootstrap, chain_id, layers } => {
+            Ok(serde_json::to_writer(out, &index::check(io::stdin(), &layers, chain_id, &bootstrap)?)?)
+        }
     }
 }

@@ -87,3 +87,34 @@ fn one_long_block_is_refused() {
     let error = Index::of_layer(&encoder.finish().unwrap()[..]).unwrap_err();
     assert!(error.to_string().contains("too long to seek in"), "{error}");
 }
+
+#[test]
+fn check_finds_each_difference_from_tar() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = || item("file", b'0').body("right");
+    let link = || item("link", b'2').link("file");
+    let honest = TarBuilder::of([file(), link()]);
+    let stored = gzip(&honest);
+    let layers = [(Algorithm::Sha256.digest(&stored), stored.len() as u64)];
+    let diff_id = Algorithm::Sha256.digest(&honest);
+    let bootstrap = dir.path().join(BOOTSTRAP);
+    for (entries, expected) in [
+        (vec![file().body("wrong"), link()], "the content differs"),
+        (vec![file().mode(0o4755), link()], "the mode differs"),
+        (vec![file().record("uid", "7"), link()], "the owner differs"),
+        (vec![file().record("gid", "7"), link()], "the group differs"),
+        (vec![file().record("SCHILY.xattr.user.a", "b"), link()], "the extended attributes differ"),
+        (vec![file(), link().link("other")], "the target differs"),
+        (vec![file(), item("link", b'5')], "the type differs"),
+        (vec![file()], "`link` is missing"),
+        (vec![file(), link(), item("more", b'0')], "`more` was added"),
+    ] {
+        merge(&[indexed(dir.path(), "index", &TarBuilder::of(entries))], dir.path()).unwrap();
+        let difference = check(&stored[..], &layers, diff_id, &bootstrap).unwrap().expect(expected);
+        assert!(difference.contains(expected), "{difference}");
+    }
+    merge(&[indexed(dir.path(), "index", &honest)], dir.path()).unwrap();
+    assert_eq!(check(&stored[..], &layers, diff_id, &bootstrap).unwrap(), None);
+    assert!(check(&stored[..], &layers, Digest([1; 32]), &bootstrap).unwrap().is_some());
+    check(&stored[1..], &layers, diff_id, &bootstrap).expect_err("a damaged transfer proves nothing");
+}
