@@ -113,6 +113,13 @@ pub(crate) struct Target {
     updated_at: Vec<u8>,
 }
 
+impl Target {
+    /// Returns what all records of one image have in common.
+    pub(crate) fn content(&self) -> (&str, &str) {
+        (&self.namespace, &self.digest)
+    }
+}
+
 /// A client of one containerd. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Containerd(Channel);

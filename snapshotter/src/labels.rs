@@ -46,6 +46,10 @@ pub const PULL_USER: &str = "containerd.io/snapshot/pullusername";
 /// Password or token for the registry.
 pub const PULL_SECRET: &str = "containerd.io/snapshot/pullsecret";
 
+/// What the files of an eStargz or skipped plain layer were built from.
+pub(crate) const PROVENANCE: [&str; 8] =
+    [STARGZ_LAYER, TARGET, IMAGE_REF, STARGZ_REF, MANIFEST_DIGEST, LAYER_DIGEST, STARGZ_DIGEST, TOC_DIGEST];
+
 /// The kind of layer in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
@@ -195,8 +199,11 @@ pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
 }
 
 fn table(labels: &Labels) -> Option<Toc> {
-    let toc = hex_of(labels.get(TOC_DIGEST)?)?.parse().ok()?;
-    Some(Toc { layer: indexed_blob(labels)?, toc })
+    Some(Toc { layer: indexed_blob(labels)?, toc: toc_digest(labels)? })
+}
+
+pub(crate) fn toc_digest(labels: &Labels) -> Option<Digest> {
+    hex_of(labels.get(TOC_DIGEST)?)?.parse().ok()
 }
 
 /// Returns the hex part of a SHA-256 digest.

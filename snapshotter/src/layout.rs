@@ -5,6 +5,7 @@
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
+//!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images

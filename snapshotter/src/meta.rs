@@ -208,14 +208,17 @@ impl Meta {
     }
 
     /// Updates labels: all of them for no field or the field `labels`, and one for `labels.KEY`. As in containerd, an empty value removes a
-    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it.
+    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it. A snapshot with it also keeps
+    /// the labels that it was built from: in another namespace containerd has those of another image for it.
     ///
     /// # Errors
     /// `NotFound`, or `InvalidArgument` for an immutable field.
     pub fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
         self.write(|txn| {
             let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
-            let mark = record.labels.remove_entry(labels::STARGZ_LAYER);
+            let is_marked = record.labels.contains_key(labels::STARGZ_LAYER);
+            let fixed: &[&str] = if is_marked { &labels::PROVENANCE } else { &[labels::STARGZ_LAYER] };
+            let kept: Labels = fixed.iter().filter_map(|label| record.labels.remove_entry(*label)).collect();
             if fields.is_empty() {
                 record.labels = wanted.clone();
             }
@@ -230,8 +233,8 @@ impl Meta {
                     )));
                 }
             }
-            record.labels.remove(labels::STARGZ_LAYER);
-            record.labels.extend(mark);
+            record.labels.retain(|label, _| !fixed.contains(&label.as_str()));
+            record.labels.extend(kept);
             record.labels.retain(|_, value| !value.is_empty());
             // The update time must increase even if the clock does not.
             record.updated = now().max(record.updated + 1);

@@ -5,6 +5,8 @@
 //! those of its image, in any namespace, which is how containerd itself shares snapshots. A name that was only tagged or
 //! loaded does not count: its registry has never served the image.
 
+mod descriptions;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
-use serde::Deserialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 
@@ -22,6 +23,7 @@ use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Record, Repository};
 use crate::status::{SnapshotError, full_text};
+pub(crate) use descriptions::Description;
 
 /// How long a caller waits for a scan before it uses the recorded state.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,8 +31,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// The limit of indexes, manifests and configurations that are read for one image.
-const MAX_DOCUMENTS: usize = 256;
+/// How long a container waits for the current images, before its skipped layers are read and checked instead.
+const IMAGES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
@@ -69,6 +71,12 @@ pub(crate) struct Name {
     pub(crate) digest: String,
 }
 
+/// An image record with the layers of its manifests.
+pub(crate) struct ScannedImage {
+    pub(crate) name: Name,
+    pub(crate) layers: Arc<[Description]>,
+}
+
 /// Keeps the recorded repositories up to date.
 pub(crate) struct Repositories {
     meta: Arc<Meta>,
@@ -84,6 +92,10 @@ pub(crate) struct Repositories {
     names: std::sync::Mutex<HashMap<u64, BTreeSet<Name>>>,
     /// The chain IDs of the images that have a lazy snapshot, by their ID in CRI.
     layers: std::sync::Mutex<HashMap<String, BTreeSet<String>>>,
+    /// The images of the last scan.
+    images: std::sync::Mutex<Arc<[ScannedImage]>>,
+    /// Whether a caller has asked for those. Until then a node without lazy snapshots reads none.
+    lists_images: AtomicBool,
     /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
     /// Whether a call has waited for containerd's location; only the first does.
@@ -96,9 +108,11 @@ struct Scanner {
     last: Option<(Instant, Result<Containerd, Arc<ScanError>>)>,
     /// The caller at that time.
     caller: Option<i32>,
-    /// The chain IDs of each scanned image.
-    chains: HashMap<Target, BTreeSet<String>>,
+    described: Described,
 }
+
+/// The layers of each scanned image.
+type Described = HashMap<Target, Arc<[Description]>>;
 
 /// A snapshot with a bootstrap.
 struct LazySnapshot {
@@ -111,8 +125,9 @@ struct LazySnapshot {
 
 impl Repositories {
     pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
-        let (address, caller, changes, scanner, names, layers, warned, awaited) = Default::default();
-        Self { meta, keychain, address, caller, changes, scanner, names, layers, warned, awaited }
+        let (address, caller, changes, scanner, names, layers, images, lists_images, warned, awaited) =
+            Default::default();
+        Self { meta, keychain, address, caller, changes, scanner, names, layers, images, lists_images, warned, awaited }
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<Option<Containerd>> {
@@ -183,21 +198,35 @@ impl Repositories {
         self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT }).await;
     }
 
-    async fn refresh_within(self: &Arc<Self>, limit: Duration) {
+    /// Returns the images that containerd has now; none if it does not answer, because those of an earlier scan may lack the newest.
+    pub(crate) async fn current_images(self: &Arc<Self>) -> Arc<[ScannedImage]> {
+        self.lists_images.store(true, Ordering::Relaxed);
+        if !self.refresh_within(IMAGES_TIMEOUT).await {
+            return Arc::default();
+        }
+        self.images.lock().expect("not poisoned").clone()
+    }
+
+    /// Returns whether the scan has succeeded in time.
+    async fn refresh_within(self: &Arc<Self>, limit: Duration) -> bool {
         let this = self.clone();
         let scan = tokio::spawn(async move {
-            if let Err(error) = this.scan().await
+            let outcome = this.scan().await;
+            if let Err(error) = &outcome
                 && !this.warned.swap(true, Ordering::Relaxed)
             {
                 tracing::warn!(
-                    error = full_text(&*error),
+                    error = full_text(&**error),
                     "cannot ask containerd for the other sources of images: if it is running, set containerd.address"
                 );
             }
+            outcome.is_ok()
         });
-        if tokio::time::timeout(limit, scan).await.is_err() {
+        let ended = tokio::time::timeout(limit, scan).await;
+        if ended.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
+        matches!(ended, Ok(Ok(true)))
     }
 
     /// Returns the names of the images that contain each lazy snapshot.
@@ -237,7 +266,7 @@ impl Repositories {
                 Some(containerd) => containerd,
                 None => self.connect(caller).await?,
             };
-            self.record(&containerd, &mut scanner.chains).await?;
+            self.record(&containerd, &mut scanner.described).await?;
             self.warned.store(false, Ordering::Relaxed);
             Ok(containerd)
         };
@@ -278,34 +307,24 @@ impl Repositories {
         Err(failure)
     }
 
-    async fn record(
-        &self,
-        containerd: &Containerd,
-        chains: &mut HashMap<Target, BTreeSet<String>>,
-    ) -> Result<(), ScanError> {
+    async fn record(&self, containerd: &Containerd, described: &mut Described) -> Result<(), ScanError> {
         let snapshots = self.blocking(lazy_snapshots).await?;
-        if snapshots.is_empty() {
+        if snapshots.is_empty() && !self.lists_images.load(Ordering::Relaxed) {
             return Ok(());
         }
         let images = containerd.images().await?;
+        let scanned = describe(containerd, &images, described).await?;
+        *self.images.lock().expect("not poisoned") = scanned.into();
+        let chain_ids = |layers: &[Description]| layers.iter().map(|layer| layer.chain_id.clone()).collect();
+        let chains: HashMap<&Target, BTreeSet<String>> =
+            described.iter().map(|(target, layers)| (target, chain_ids(layers))).collect();
         // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
         let named = images.iter().filter(|image| !image.name.starts_with("sha256:"));
         let named: Vec<(&Image, Reference)> =
             named.filter_map(|image| Some((image, image.name.parse().ok()?))).collect();
-        let current: HashSet<&Target> = named.iter().map(|(image, _)| &image.target).collect();
-        chains.retain(|target, _| current.contains(target));
-        let mut names: HashMap<String, Vec<&(&Image, Reference)>> = HashMap::new();
+        let mut names: HashMap<&String, Vec<&(&Image, Reference)>> = HashMap::new();
         for name in &named {
-            let target = &name.0.target;
-            let ids = match chains.get(target) {
-                Some(ids) => ids.clone(),
-                None => chain_ids(containerd, target).await?,
-            };
-            // An empty result is not cached: the pull may still be fetching the documents.
-            if !ids.is_empty() {
-                chains.insert(target.clone(), ids.clone());
-            }
-            ids.into_iter().for_each(|id| names.entry(id).or_default().push(name));
+            chains.get(&name.0.target).into_iter().flatten().for_each(|id| names.entry(id).or_default().push(name));
         }
 
         let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
@@ -361,6 +380,33 @@ impl Repositories {
     }
 }
 
+/// Reads the manifests that `described` lacks. An image is listed by its ID in CRI only if it has no other name.
+async fn describe(
+    containerd: &Containerd,
+    images: &[Image],
+    described: &mut Described,
+) -> Result<Vec<ScannedImage>, ScanError> {
+    let is_id = |image: &Image| image.name.starts_with("sha256:");
+    let named: HashSet<_> = images.iter().filter(|image| !is_id(image)).map(|image| image.target.content()).collect();
+    let images =
+        Vec::from_iter(images.iter().filter(|image| !is_id(image) || !named.contains(&image.target.content())));
+    let current: HashSet<&Target> = images.iter().map(|image| &image.target).collect();
+    described.retain(|target, _| current.contains(target));
+    let mut scanned = Vec::new();
+    for Image { name, target } in images {
+        let layers = match described.get(target) {
+            Some(layers) => layers.clone(),
+            None => descriptions::read(containerd, target).await?.into(),
+        };
+        // An empty result is not cached: the pull may still be fetching the documents.
+        if !layers.is_empty() {
+            described.insert(target.clone(), layers.clone());
+        }
+        scanned.push(ScannedImage { name: Name { name: name.clone(), digest: target.digest.clone() }, layers });
+    }
+    Ok(scanned)
+}
+
 async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {
     let containerd = Containerd::at(&socket);
     match containerd.blob_directory().await {
@@ -404,42 +450,6 @@ pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<Str
     let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
     let label = labels.get(&format!("containerd.io/distribution.source.{}", host.trim_matches(['[', ']'])));
     label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
-}
-
-/// The fields of an index, a manifest and an image configuration that lead to the layers.
-#[derive(Deserialize)]
-struct Document {
-    manifests: Option<Vec<Link>>,
-    config: Option<Link>,
-    rootfs: Option<RootFs>,
-}
-
-#[derive(Deserialize)]
-struct Link {
-    /// Absent in the `config` of an image configuration.
-    digest: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct RootFs {
-    diff_ids: Vec<String>,
-}
-
-/// Returns the chain IDs of all layers of the platforms that containerd has.
-async fn chain_ids(containerd: &Containerd, target: &Target) -> Result<BTreeSet<String>, ScanError> {
-    let (mut ids, mut waiting) = (BTreeSet::new(), vec![target.digest.clone()]);
-    for _ in 0..MAX_DOCUMENTS {
-        let Some(digest) = waiting.pop() else { break };
-        let Some(bytes) = containerd.document(&target.namespace, &digest).await? else { continue };
-        match serde_json::from_slice(&bytes) {
-            Ok(Document { rootfs: Some(rootfs), .. }) => ids.extend(chain(rootfs.diff_ids)),
-            Ok(Document { manifests, config, .. }) => {
-                waiting.extend(manifests.into_iter().flatten().chain(config).filter_map(|link| link.digest));
-            }
-            Err(error) => tracing::debug!(digest, %error, "skipping content that does not describe an image"),
-        }
-    }
-    Ok(ids)
 }
 
 /// Turns diff IDs into chain IDs, as the OCI image specification defines them.

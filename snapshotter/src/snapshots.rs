@@ -3,6 +3,7 @@
 //! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so a kill leaves at
 //! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
 
+mod admission;
 pub mod cache;
 mod directories;
 pub mod estargz;
@@ -159,6 +160,10 @@ impl Snapshots {
         if let Plan::Index { .. } = plan {
             layer.table = None;
             (plan, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
+        }
+        // A layer that is unpacked on a false one stays its child, so the containers on it are refused too.
+        if layer.target.is_none() || kind == Kind::View {
+            self.admit(&parent, &ancestors).await?;
         }
         let (chain, served) = match plan {
             Plan::Supply { target } => {

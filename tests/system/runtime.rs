@@ -2,6 +2,7 @@
 
 mod adoption;
 mod cache;
+mod claims;
 mod complete;
 mod containerd;
 mod doctor;

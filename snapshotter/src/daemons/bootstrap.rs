@@ -3,6 +3,7 @@
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
 use nydus_registry::input;
 
@@ -76,6 +77,46 @@ pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
         return Ok(BootstrapFile { path, blobs });
     }
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
+}
+
+/// What an unpacked layer holds, whatever its annotations say.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holds {
+    OnlyBootstrap,
+    /// Its root has entries that a bootstrap layer does not have.
+    OtherFiles,
+    Neither,
+}
+
+pub(crate) fn inspect(upper: &Path) -> io::Result<Holds> {
+    let entries = match upper.read_dir() {
+        // The mount reports that, with the fix.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holds::Neither),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_symlink() || !PATHS.iter().any(|path| Path::new(path).starts_with(entry.file_name())) {
+            return Ok(Holds::OtherFiles);
+        }
+    }
+    let has_bootstrap = PATHS.iter().any(|path| upper.join(path).symlink_metadata().is_ok());
+    Ok(if has_bootstrap { Holds::OnlyBootstrap } else { Holds::Neither })
+}
+
+/// Returns those of `blobs` whose chunks have digests in the bootstrap in `upper`.
+pub(super) fn with_chunk_digests(upper: &Path, mut blobs: Vec<String>) -> anyhow::Result<Vec<String>> {
+    let path = find(upper)?.path;
+    let context = || format!("reading {}", path.display());
+    let bootstrap = Bootstrap::open(input::read(&path, MAX_SIZE).with_context(context)?).with_context(context)?;
+    for (index, info) in (0..=u16::MAX).zip(bootstrap.blobs()) {
+        if blobs.iter().any(|blob| blob == info.id.as_str()) {
+            let mut has_digests = false;
+            bootstrap.visit_chunks(index, |chunk| has_digests |= chunk.digest.is_some()).with_context(context)?;
+            blobs.retain(|blob| has_digests || blob != info.id.as_str());
+        }
+    }
+    Ok(blobs)
 }
 
 /// Checks file type, size and magic number, and reads only as much as the blob table needs.

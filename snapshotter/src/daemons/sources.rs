@@ -15,7 +15,7 @@ use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 
-use super::{Daemons, Inner, ServeError};
+use super::{Daemons, Inner, ServeError, bootstrap};
 use crate::auth::credentials::{self, ResolvedCredential};
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
@@ -91,6 +91,12 @@ impl Inner {
             if let Some(LocalBlobs { table, blobs }) = LocalBlobs::link(&inner.meta, &inner.layout, record.id, &blobs)?
                 && !blobs.is_empty()
             {
+                // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
+                let blobs = match labels::reference(&record.labels) {
+                    Some(_) => bootstrap::with_chunk_digests(&inner.layout.upper(record.id), blobs)
+                        .map_err(|error| SnapshotError::Image(format!("{error:#}")))?,
+                    None => blobs,
+                };
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
             }
             for RemoteSource { reference, blobs, .. } in inner.remotes(&record)? {
@@ -209,13 +215,8 @@ pub(super) fn resolve_source(
     {
         return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
     }
-    let Repository { name, secret } =
-        meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;
-    let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), name)]);
-    if let Some(PullSecret { user, secret }) = secret {
-        labels.extend([(labels::PULL_USER.to_owned(), user), (labels::PULL_SECRET.to_owned(), secret)]);
-    }
-    Ok((template, labels))
+    let repository = meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;
+    Ok((template, repository.into_labels()))
 }
 
 /// The blobs of an image that are on this node.

@@ -7,7 +7,7 @@ use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::{Meta, NAMES, Result, decode, encode};
-use crate::labels::PullSecret;
+use crate::labels::{self, Labels, PullSecret};
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
 const CONTAINERD: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("containerd");
@@ -21,6 +21,17 @@ pub(crate) struct Repository {
     /// The secret of kubelet's last pull from it.
     #[serde(with = "secret")]
     pub(crate) secret: Option<PullSecret>,
+}
+
+impl Repository {
+    /// Returns the labels of a pull from it.
+    pub(crate) fn into_labels(self) -> Labels {
+        let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), self.name)]);
+        if let Some(PullSecret { user, secret }) = self.secret {
+            labels.extend([(labels::PULL_USER.to_owned(), user), (labels::PULL_SECRET.to_owned(), secret)]);
+        }
+        labels
+    }
 }
 
 /// Stores a secret as a pair. Its type is not serializable, so that it cannot be written elsewhere by accident.

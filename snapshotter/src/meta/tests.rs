@@ -262,3 +262,12 @@ fn update_cannot_change_stargz_label() {
         );
     }
 }
+
+#[test]
+fn update_keeps_what_skipped_layer_was_built_from() {
+    let (_dir, meta) = open();
+    let keys = [labels::STARGZ_LAYER, labels::TOC_DIGEST, labels::LAYER_DIGEST];
+    let [first, other] = ["first", "other"].map(|value| Labels::from(keys.map(|key| (key.into(), value.into()))));
+    meta.supply("sha256:a", "k", "", &first, |_| Ok(())).expect("supplied");
+    assert_eq!(meta.update("sha256:a", &other, &[]).expect("updated").labels, first);
+}

@@ -9,10 +9,12 @@
 //! | `cluster` | stages it from the indexes that other nodes have built |
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
 //! | `stack` | the files of a skipped layer, and its bootstrap if another image ends or goes on there |
+//! | `check` | compares a bootstrap that an image has brought along with the layers |
 //! | `builder` | runs `nydus-image index` |
 //! | `indexing`, `proof` | index the layers that this node has unpacked, and check the indexes of other nodes |
 
 mod builder;
+mod check;
 mod cluster;
 mod detect;
 mod indexing;
@@ -35,8 +37,9 @@ use crate::labels::{self, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::mirror::Mirror;
+pub(super) use check::Verdict;
 use manifest::Pulled;
-pub(super) use stack::Staged;
+pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.
 const MIN_REMAINING: u64 = 8 << 20;
@@ -62,8 +65,8 @@ pub(crate) struct PlainImages {
     layout: Layout,
     meta: Arc<Meta>,
     daemons: Daemons,
-    /// By the digest of their manifest, each with the time of its last call.
-    pulls: Mutex<HashMap<String, (Instant, SharedPull)>>,
+    /// Each with the time of its last call.
+    pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
     merges: stack::Merges,
@@ -78,6 +81,8 @@ struct Pull {
     next: Option<usize>,
 }
 
+/// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about another.
+type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -126,9 +131,10 @@ impl PlainImages {
         let pulled = self.pulled(labels).await;
         let pulled =
             pulled.inspect_err(|error| tracing::debug!(digest, error = text::report(&**error), "not lazy")).ok()?;
+        let key = (digest.clone(), labels::reference(labels)?.to_string());
         let pull = {
             let mut pulls = lock(&self.pulls);
-            let (called, pull) = pulls.entry(digest.clone()).or_insert_with(|| (Instant::now(), Arc::default()));
+            let (called, pull) = pulls.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
             *called = Instant::now();
             pull.clone()
         };

@@ -73,7 +73,7 @@ impl Fixture {
 }
 
 /// Returns the chain ID of the top layer.
-fn chain_id(layers: &[Layer]) -> String {
+pub(super) fn chain_id(layers: &[Layer]) -> String {
     let ids = layers.iter().map(|layer| format!("sha256:{}", layer.diff_id));
     let joined =
         ids.reduce(|below, id| format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())));
@@ -81,7 +81,7 @@ fn chain_id(layers: &[Layer]) -> String {
 }
 
 /// Returns the tars of the smoke image without its non-UTF-8 name, which JSON cannot represent.
-fn tars() -> Result<Vec<Vec<u8>>> {
+pub(super) fn tars() -> Result<Vec<Vec<u8>>> {
     smoke::tars()?.into_iter().map(without_non_utf8_name).collect()
 }
 

@@ -46,22 +46,23 @@ impl Built {
 }
 
 impl PlainImages {
-    fn command(&self, verb: &str, output: &Path) -> Result<Command> {
+    fn command(&self, verb: &str) -> Result<Command> {
         let mut command = Command::new(self.tools.builder.as_ref().ok_or(IndexError::NoBuilder)?);
-        command.args(["index", verb, "--output"]).arg(output);
+        command.args(["index", verb]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         Ok(command)
     }
 
     /// Writes the index of a layer to `output`, and compares it with `other`.
     pub(super) async fn build(&self, input: Input<'_>, output: &Path, other: Option<&Path>) -> Result<Built> {
-        let mut command = self.command("build", output)?;
+        let mut command = self.command("build")?;
+        command.arg("--output").arg(output);
         command.args(other.into_iter().flat_map(|other| ["--compare".as_ref(), other]));
         command.args((!matches!(input, Input::Blob(.., Urgency::Demand))).then_some("--idle"));
         let printed = match input {
-            Input::File(file) => run(command.stdin(file), None).await?,
+            Input::File(file) => run(command.stdin(file), &[]).await?,
             Input::Blob(route, layer, urgency) => {
-                run(&mut command, Some((route, &layer.digest, layer.size, urgency))).await?
+                run(&mut command, &[(route, &layer.digest, layer.size, urgency)]).await?
             }
         };
         Ok(serde_json::from_slice(&printed)?)
@@ -69,34 +70,51 @@ impl PlainImages {
 
     /// Writes the bootstrap of `layers`, whose indexes are those of `directory`, into `output`.
     pub(super) async fn merge(&self, layers: &[Layer], directory: &Path, output: &Path) -> Result<()> {
-        let mut command = self.command("merge", output)?;
+        let mut command = self.command("merge")?;
+        command.arg("--output").arg(output);
         for Layer { digest, diff_id, .. } in layers {
             command.arg(format!("{digest}:{diff_id}:{}", index_in(directory, digest).display()));
         }
-        let merged = tokio::time::timeout(MERGE_TIMEOUT, run(&mut command, None)).await;
+        let merged = tokio::time::timeout(MERGE_TIMEOUT, run(&mut command, &[])).await;
         merged.context("merging its indexes takes too long")?.map(drop)
     }
 
     /// Writes the files of a bootstrap layer into `output`.
     pub(super) async fn extract(&self, route: &Route, digest: &str, size: u64, output: &Path) -> Result<()> {
-        let blob = Some((route, digest, size, Urgency::Demand));
-        run(self.command("extract", output)?.args(["--digest", digest]), blob).await.map(drop)
+        let blob = (route, digest, size, Urgency::Demand);
+        run(self.command("extract")?.arg("--output").arg(output).args(["--digest", digest]), &[blob]).await.map(drop)
+    }
+
+    /// Returns the first difference, unless `layers` have this chain ID and the files of `bootstrap`.
+    pub(super) async fn compare(
+        &self,
+        layers: &[Blob<'_>],
+        chain_id: &str,
+        bootstrap: &Path,
+    ) -> Result<Option<String>> {
+        let mut command = self.command("check")?;
+        command.args(["--chain-id", chain_id, "--bootstrap"]).arg(bootstrap);
+        command.args(layers.iter().map(|(_, digest, size, _)| format!("{digest}:{size}")));
+        Ok(serde_json::from_slice(&run(&mut command, layers).await?)?)
     }
 }
 
 /// A blob's route, digest, size and urgency.
 type Blob<'a> = (&'a Route, &'a str, u64, Urgency);
 
-/// Returns what a command prints; `blob` is its input.
-async fn run(command: &mut Command, blob: Option<Blob<'_>>) -> Result<Vec<u8>> {
-    if blob.is_some() {
+/// Returns what a command prints; `blobs` are its input.
+async fn run(command: &mut Command, blobs: &[Blob<'_>]) -> Result<Vec<u8>> {
+    if !blobs.is_empty() {
         command.stdin(Stdio::piped());
     }
     let mut child = command.spawn().context("starting nydus-image")?;
     let stdin = child.stdin.take();
     let fed = async {
-        let Some((stdin, blob)) = stdin.zip(blob) else { return Ok(()) };
-        feed(stdin, blob).await
+        let Some(mut stdin) = stdin else { return Ok(()) };
+        for blob in blobs {
+            feed(&mut stdin, *blob).await?;
+        }
+        anyhow::Ok(())
     };
     let ((), output) = tokio::try_join!(fed, async { Ok(child.wait_with_output().await?) })?;
     if output.status.code().is_none() {
@@ -106,7 +124,7 @@ async fn run(command: &mut Command, blob: Option<Blob<'_>>) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-async fn feed(mut stdin: ChildStdin, (route, digest, size, urgency): Blob<'_>) -> Result<()> {
+async fn feed(stdin: &mut ChildStdin, (route, digest, size, urgency): Blob<'_>) -> Result<()> {
     let blob: &BlobId = &digest.parse()?;
     let read = move |start: u64| route.read(blob, start..size.min(start + READ), urgency);
     let mut parts = futures::stream::iter((0..size).step_by(READ as usize)).map(read).buffered(CONCURRENT);

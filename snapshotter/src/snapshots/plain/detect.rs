@@ -44,9 +44,10 @@ impl PlainImages {
         }
         let route = self.route(labels, None, READ_TIMEOUT).await?;
         let found = tokio::time::timeout(READ_TIMEOUT, self.detect(&route, pulled, reference)).await;
-        let Some(layer) = found.context("its registry has not answered in time")?? else { return Ok(None) };
+        let Some((layer, index)) = found.context("its registry has not answered in time")?? else { return Ok(None) };
         self.daemons.start_ahead();
-        let staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
+        let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
+        staged.found_in = index;
         let (slow, digest) = (self.route(labels, None, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
         let extracted =
             tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, layer.size, &staged.image())).await;
@@ -57,13 +58,19 @@ impl PlainImages {
         staged.sync().await.map(Some)
     }
 
-    /// Returns the bootstrap layer of the image's Nydus variant.
-    async fn detect(&self, route: &Route, pulled: &Pulled, reference: &Reference) -> Result<Option<Descriptor>> {
+    /// Returns the bootstrap layer of the image's Nydus variant, and the digest of the index if that lists it.
+    async fn detect(
+        &self,
+        route: &Route,
+        pulled: &Pulled,
+        reference: &Reference,
+    ) -> Result<Option<(Descriptor, Option<String>)>> {
         let in_index = async {
             let wanted = self.options.index_detect && reference.target() != pulled.digest;
             let index = if wanted { route.manifest(reference.target()).await? } else { None };
             let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
-            anyhow::Ok(beside(serde_json::from_slice::<Index>(&index.bytes)?.manifests, &pulled.digest))
+            let listed = beside(serde_json::from_slice::<Index>(&index.bytes)?.manifests, &pulled.digest);
+            anyhow::Ok(listed.into_iter().map(|manifest| (manifest, Some(index.digest.clone()))).collect())
         };
         let referring = async {
             let index = if self.options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
@@ -73,15 +80,15 @@ impl PlainImages {
             referrers.retain(|it| {
                 it.artifact_type.as_ref().is_none_or(|kind| kind.contains("nydus") || kind.contains(".image."))
             });
-            anyhow::Ok(referrers)
+            anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
         };
         let (in_index, referring) = tokio::join!(in_index, referring);
-        for candidate in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
+        for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
             let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
             let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
             if let Some(top) = top.filter(|layer| layer.has_annotation(labels::NYDUS_BOOTSTRAP)) {
                 ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
-                return Ok(Some(top));
+                return Ok(Some((top, index.clone())));
             }
         }
         in_index.and(referring).map(|_| None)

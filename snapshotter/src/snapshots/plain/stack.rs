@@ -4,6 +4,7 @@
 //! layers.json    the layers of the image that it was skipped for; its chain ID says how many are its own
 //! indexes/       hard links to the indexes of those, by the layer's digest
 //! fs/image/      bootstrap and chunk tables. Only the topmost layer has them at first
+//! found-in       beside the bootstrap of a detected image: the digest of the image index that lists it, if one does
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
 
@@ -31,6 +32,7 @@ use crate::status::SnapshotError;
 
 const LAYERS: &str = "layers.json";
 const INDEXES: &str = "indexes";
+const FOUND_IN: &str = "found-in";
 const IMAGE: &str = "image";
 /// For each read of a layer that is indexed.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +47,7 @@ pub(super) struct Layer {
     pub(super) claim: Option<Claim>,
 }
 
-/// The snapshots whose bootstrap is being made.
+/// The snapshots whose bootstrap is being made or checked.
 pub(super) type Merges = Mutex<HashMap<u64, Weak<tokio::sync::Mutex<()>>>>;
 
 pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
@@ -54,14 +56,41 @@ pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
 
 /// Returns the layers up to that of a snapshot. Blocks.
 pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> {
+    let (mut layers, own) = image_of(layout, record)?;
+    layers.truncate(own + 1);
+    Ok(layers)
+}
+
+/// Returns all layers that were skipped with a snapshot's, and its position. Blocks.
+fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
     let path = layout.snapshot(record.id).join(LAYERS);
     let bytes = input::read(&path, input::MAX_STATE).with_context(|| format!("reading {}", path.display()))?;
-    let mut layers: Vec<Layer> =
-        serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
+    let layers: Vec<Layer> = serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
     let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
     let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
-    layers.truncate(own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))? + 1);
-    Ok(layers)
+    Ok((layers, own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))?))
+}
+
+/// A skipped layer that has the bootstrap of a Nydus image.
+pub(crate) struct Detected {
+    /// The digest of the image index in which that was found.
+    pub(crate) index: Option<String>,
+}
+
+/// Returns `None` for a skipped layer whose bootstrap is merged from indexes. Blocks.
+pub(crate) fn detected(layout: &Layout, record: &Record) -> Result<Option<Detected>, SnapshotError> {
+    let damaged = |error| SnapshotError::Image(format!("{error:#}: remove the image and pull it again"));
+    let (layers, own) = image_of(layout, record).map_err(damaged)?;
+    if own + 1 < layers.len() || layers[own].claim.is_some() {
+        return Ok(None);
+    }
+    let path = layout.snapshot(record.id).join(FOUND_IN);
+    let index = match input::read(&path, input::MAX_STATE) {
+        Ok(digest) => Some(String::from_utf8_lossy(&digest).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(SnapshotError::io("reading", &path)(error)),
+    };
+    Ok(Some(Detected { index }))
 }
 
 /// The files of an image's lowest layers, until each has its snapshot.
@@ -70,6 +99,8 @@ pub(crate) struct Staged {
     directory: TempBootstrap,
     digests: Vec<String>,
     pub(crate) count: usize,
+    /// See [`Detected::index`].
+    pub(super) found_in: Option<String>,
 }
 
 impl Staged {
@@ -82,7 +113,7 @@ impl Staged {
             private::write(&directory.path().join(LAYERS), text)?;
             Ok(directory)
         });
-        Ok(Self { directory: directory.await?, digests, count: layers.len() })
+        Ok(Self { directory: directory.await?, digests, count: layers.len(), found_in: None })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -121,6 +152,9 @@ impl Staged {
             }
         }
         if position + 1 == self.count {
+            if let Some(index) = &self.found_in {
+                private::write(&snapshot.join(FOUND_IN), index)?;
+            }
             let image = layout.upper(id).join(IMAGE);
             private::create_dir(&image)?;
             for entry in fs::read_dir(self.image())? {
@@ -132,19 +166,22 @@ impl Staged {
 }
 
 impl PlainImages {
+    /// Returns the lock for work on the bootstrap of a snapshot.
+    pub(super) fn turn(&self, id: u64) -> Arc<tokio::sync::Mutex<()>> {
+        let mut merges = lock(&self.merges);
+        merges.retain(|_, turn| turn.strong_count() > 0);
+        let turn = merges.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+        merges.insert(id, Arc::downgrade(&turn));
+        turn
+    }
+
     /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
     pub(crate) async fn complete(self: &Arc<Self>, record: &Record) -> Result<(), SnapshotError> {
         let path = self.layout.upper(record.id).join(bootstrap::PATH);
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
-        let turn = {
-            let mut merges = lock(&self.merges);
-            merges.retain(|_, turn| turn.strong_count() > 0);
-            let turn = merges.get(&record.id).and_then(Weak::upgrade).unwrap_or_default();
-            merges.insert(record.id, Arc::downgrade(&turn));
-            turn
-        };
+        let turn = self.turn(record.id);
         let (own, record) = (self.clone(), record.clone());
         let image = record.labels.get(labels::IMAGE_REF).cloned().unwrap_or_default();
         let task = tokio::spawn(async move {

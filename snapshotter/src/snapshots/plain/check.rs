@@ -1,0 +1,117 @@
+//! Checks the bootstrap of an eStargz layer or of a detected image against its chain ID, by reading all layers up to it.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use nydus_registry::{Route, Urgency, input, private, text};
+use serde::{Deserialize, Serialize};
+
+use super::manifest::hex;
+use super::stack::{READ_TIMEOUT, layers_of};
+use super::{PlainImages, blocking};
+use crate::daemons::bootstrap;
+use crate::labels;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
+use crate::status::SnapshotError;
+
+const CHECKED: &str = "checked.json";
+/// How long a container waits. kubelet gives up after two minutes, and would not show the reason.
+const PATIENCE: Duration = Duration::from_secs(90);
+/// For finding out whether a repository still has a layer.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Verdict {
+    Matches,
+    /// With the first difference.
+    Differs(String),
+}
+
+impl Verdict {
+    fn path(layout: &Layout, id: u64) -> PathBuf {
+        layout.snapshot(id).join(CHECKED)
+    }
+
+    /// Blocks.
+    pub(crate) fn read(layout: &Layout, id: u64) -> Result<Option<Self>, SnapshotError> {
+        let path = Self::path(layout, id);
+        match input::read(&path, input::MAX_STATE) {
+            // A file that a crash has cut short only repeats the check.
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(SnapshotError::io("reading", &path)(error)),
+        }
+    }
+}
+
+impl PlainImages {
+    /// Checks a snapshot once. The work goes on if the caller leaves, and its next call joins it.
+    pub(crate) async fn check(self: &Arc<Self>, record: &Record) -> Result<Verdict> {
+        let task = tokio::spawn(self.clone().check_in_turn(record.clone()));
+        tokio::time::timeout(PATIENCE, task).await.context("it is still being read; try again first")??
+    }
+
+    async fn check_in_turn(self: Arc<Self>, record: Record) -> Result<Verdict> {
+        let id = record.id;
+        let _turn = self.turn(id).lock_owned().await;
+        let layout = self.layout.clone();
+        if let Some(verdict) = blocking(move || Ok(Verdict::read(&layout, id)?)).await? {
+            return Ok(verdict);
+        }
+        let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
+        let image = record.labels.get(labels::IMAGE_REF).cloned();
+        tracing::info!(chain_id, image, "checking a skipped layer against its diff ID");
+        let own = self.clone();
+        let mut layers = Vec::new();
+        for (snapshot, blob) in blocking(move || blobs_of(&own.meta, &own.layout, record)).await? {
+            let (route, size) = self.locate(&snapshot, &blob).await?;
+            layers.push((route, blob, size));
+        }
+        let blobs = Vec::from_iter(layers.iter().map(|(route, blob, size)| (route, &**blob, *size, Urgency::Demand)));
+        let difference = self.compare(&blobs, &chain_id, &self.layout.upper(id).join(bootstrap::PATH)).await?;
+        let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
+        let path = Verdict::path(&self.layout, id);
+        let json = serde_json::to_vec(&verdict)?;
+        blocking(move || private::write(&path, json).with_context(|| format!("writing {}", path.display()))).await?;
+        Ok(verdict)
+    }
+
+    /// Returns the route and size of a blob in the first of a snapshot's repositories that has it.
+    async fn locate(&self, snapshot: &Record, blob: &str) -> Result<(Route, u64)> {
+        let id = snapshot.id;
+        let meta = self.meta.clone();
+        let others = blocking(move || Ok(meta.repositories(id)?)).await?;
+        let mut found = self.open_blob(&snapshot.labels, Some(id), blob).await;
+        for repository in others {
+            let Err(error) = &found else { break };
+            tracing::debug!(blob, error = text::report(&**error), "trying another repository");
+            found = self.open_blob(&repository.into_labels(), None, blob).await;
+        }
+        found
+    }
+
+    async fn open_blob(&self, labels: &labels::Labels, mounted: Option<u64>, blob: &str) -> Result<(Route, u64)> {
+        let route = self.route(labels, mounted, READ_TIMEOUT).await?;
+        let size = tokio::time::timeout(LOOKUP_TIMEOUT, route.size(&blob.parse()?)).await;
+        let size = size.with_context(|| format!("{} has not answered in time", route.place()))??;
+        Ok((route, size))
+    }
+}
+
+/// Returns the blobs of the layers up to a snapshot's, lowest first, each with the snapshot that knows its repositories. Blocks.
+fn blobs_of(meta: &Meta, layout: &Layout, record: Record) -> Result<Vec<(Record, String)>> {
+    if labels::is_skipped(&record.labels) {
+        return Ok(layers_of(layout, &record)?.into_iter().map(|layer| (record.clone(), layer.digest)).collect());
+    }
+    let below = meta.ancestors(&record.parent)?.into_iter().rev().map(|(_, below)| below);
+    let with_blob = |record: Record| {
+        let blob = labels::indexed_blob(&record.labels).context("a layer has no digest")?;
+        Ok((record, blob))
+    };
+    below.chain([record]).map(with_blob).collect()
+}
