@@ -30,7 +30,7 @@ use crate::mirror::config::source::{Kind, SourceConfig};
 use crate::mirror::metrics::{Metrics, ResponseLabels};
 use crate::mirror::{Config, PrepareError};
 use crate::transfer::Driver;
-pub(crate) use client::{Account, S3_SCHEME};
+pub(crate) use client::{Account, FOLLOWED, S3_SCHEME};
 pub(crate) use failure::Failure;
 pub(crate) use listing::{Listed, Located};
 use request::Request;

@@ -24,9 +24,11 @@ mod resolver;
 mod steps;
 mod tunnel;
 
+use crate::registry::lock;
+use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use reqwest::{Method, Request, Response, Url};
@@ -140,6 +142,8 @@ struct Inner {
     is_public_only: bool,
     /// Replaces the host of every request.
     socket: Option<PathBuf>,
+    /// Whether each configured host is on loopback.
+    local_hosts: Mutex<HashMap<String, bool>>,
 }
 
 impl fmt::Debug for Http {
@@ -165,7 +169,15 @@ impl Http {
         let tls = authorities::config(authorities).map_err(|error| HttpError::Client(error.to_string()))?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process();
-        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment, is_public_only, socket }));
+        let http = Self(Arc::new(Inner {
+            options,
+            tls,
+            lanes: Arc::default(),
+            environment,
+            is_public_only,
+            socket,
+            local_hosts: Mutex::default(),
+        }));
         // Built eagerly, so that invalid options fail here and not in the first request.
         http.lane(Kind::of(proxied))?;
         Ok(http)
@@ -194,11 +206,18 @@ impl Http {
 
     /// Like [`Http::send`], with `limit` as the first-byte timeout.
     pub async fn send_within(&self, request: Request, limit: Duration) -> Result<Response, HttpError> {
+        self.send_for(None, request, limit).await
+    }
+
+    /// The same for a URL that the configured host `own` may have named, by a redirect, a link or a challenge. Where addresses are
+    /// restricted, only a host on loopback can lead there.
+    #[doc(hidden)]
+    pub async fn send_for(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         let url = request.url().clone();
         if !self.0.options.reach.covers_url(&url) {
             return Err(HttpError::Forbidden { host: authority(&url) });
         }
-        let kind = Kind::of(match self.0.options.proxy {
+        let mut kind = Kind::of(match self.0.options.proxy {
             Proxy::Direct => false,
             Proxy::Environment => self.0.environment.proxy_for(&url).is_some(),
             Proxy::Url(_) => true,
@@ -206,6 +225,15 @@ impl Http {
         if self.0.is_public_only && (kind.is_proxied() || !is_public_url(&url)) {
             let reason = public::NOT_PUBLIC.to_owned();
             return Err(HttpError::Connect { host: authority(&url), proxy: None, reason, slow: false });
+        }
+        let is_restricted = self.0.options.reach != Reach::Everywhere && !self.0.is_public_only && !kind.is_proxied();
+        if let Some(own) = own.filter(|own| is_restricted && own.origin() != url.origin())
+            && !self.is_local(own).await
+        {
+            if resolver::names_this_machine(&url) {
+                return Err(loopback_refusal(&url));
+            }
+            kind = Kind::Remote;
         }
         let again = match *request.method() {
             Method::GET | Method::HEAD => request.try_clone(),
@@ -254,11 +282,8 @@ impl Http {
     ) -> Result<Response, E> {
         let is_guarded = self.0.options.reach != Reach::Everywhere && !self.is_from_loopback(&redirect);
         drop(redirect);
-        let refusal = || {
-            let reason = "another machine has redirected to this one's loopback, which is blocked".to_owned();
-            Err(HttpError::Connect { host: authority(url), proxy: None, reason, slow: false }.into())
-        };
-        if is_guarded && (is_loopback(url) || matches!(url.host_str(), Some("0.0.0.0" | "[::]"))) {
+        let refusal = || Err(loopback_refusal(url).into());
+        if is_guarded && resolver::names_this_machine(url) {
             return refusal();
         }
         let response = hop.await?;
@@ -267,8 +292,19 @@ impl Http {
 
     fn is_from_loopback(&self, response: &Response) -> bool {
         let is_direct = self.0.options.proxy == Proxy::Direct || self.0.environment.proxy_for(response.url()).is_none();
-        let address = response.remote_addr().map(|address| address.ip().to_canonical());
-        is_direct && address.is_some_and(|address| address.is_loopback() || address.is_unspecified())
+        is_direct && response.remote_addr().is_some_and(|address| resolver::is_this_machine(address.ip()))
+    }
+
+    /// Whether a configured host is on loopback. One that cannot be resolved here is not.
+    async fn is_local(&self, own: &Url) -> bool {
+        let Some(name) = own.domain() else { return resolver::names_this_machine(own) };
+        if let Some(is_local) = lock(&self.0.local_hosts).get(name) {
+            return *is_local;
+        }
+        let found = tokio::net::lookup_host((name, 0)).await;
+        let is_local = found.is_ok_and(|mut found| found.any(|address| resolver::is_this_machine(address.ip())));
+        lock(&self.0.local_hosts).insert(name.to_owned(), is_local);
+        is_local
     }
 
     /// Returns the body of a response, with the stall timeout.
@@ -315,7 +351,7 @@ impl Http {
             .redirect(reqwest::redirect::Policy::none())
             .referer(false)
             .connect_timeout(timeouts.connect)
-            .dns_resolver(Arc::new(Resolver::new(*reach, self.0.is_public_only)))
+            .dns_resolver(Arc::new(Resolver::new(*reach, self.0.is_public_only, kind.fresh() == Kind::RemoteFresh)))
             .connector_layer(steps::RecordConnect)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
@@ -348,6 +384,10 @@ impl Http {
         }
         builder.build().map_err(refuse)
     }
+}
+
+fn loopback_refusal(url: &Url) -> HttpError {
+    HttpError::Connect { host: authority(url), proxy: None, reason: resolver::TO_LOOPBACK.to_owned(), slow: false }
 }
 
 /// Returns `host:port` of `url`.

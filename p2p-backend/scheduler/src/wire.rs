@@ -491,7 +491,12 @@ mod tests {
         #[test]
         fn messages_round_trip(request in request(), frame in frame(), report in report(), summary in summary()) {
             survives(&request, 1);
-            survives(&frame, if matches!(frame, Frame::Map(_)) { 9 } else { 0 });
+            let optional = match frame {
+                Frame::Map(_) => 9,
+                Frame::Public { .. } => 1,
+                _ => 0,
+            };
+            survives(&frame, optional);
             survives(&report, 0);
             survives(&summary, 0);
         }

@@ -244,7 +244,7 @@ impl Store {
         names
     }
 
-    /// Returns the digests of the scoped blobs of registries by their names, as far as callers have stated them.
+    /// Returns the digests of the scoped blobs that are awake by their names, as far as callers have stated them.
     pub(crate) fn stated(&self) -> HashMap<Digest, Digest> {
         let index = self.index();
         index.awake.iter().map(|(name, blob)| (*name, blob.stated())).filter(|(name, stated)| name != stated).collect()

@@ -10,7 +10,7 @@
 mod collections;
 mod plain;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -128,9 +128,23 @@ async fn list(State(driver): State<Arc<Driver>>, collections: Arc<Collections>) 
     .await
 }
 
-/// Lists scoped blobs under the digests by which images name them. Copies in several scopes add up.
+/// Returns the digests of the scoped blobs by their names. Blocks.
+fn stated(driver: &Driver) -> HashMap<Digest, Digest> {
+    let of_file = |document| Some((driver.scopes().object_of(&document)?.0, document.object()?.0));
+    let mut stated = driver.store.stated();
+    stated.extend(driver.documents.files().filter_map(of_file).filter(|(name, digest)| name != digest));
+    stated
+}
+
+/// Returns the digest under which a blob is listed.
+fn listed_as(name: String, stated: &HashMap<Digest, Digest>) -> String {
+    name.parse().ok().and_then(|name| stated.get(&name)).map_or(name, Digest::to_string)
+}
+
+/// Lists scoped blobs under the digests by which images and indexes name them. Copies in several scopes add up.
 fn by_digests(mut cache: Cache, driver: &Driver) -> Cache {
-    for (name, digest) in driver.store.stated() {
+    let stated = stated(driver);
+    for (name, digest) in &stated {
         let name = name.to_string();
         let Some(mut copy) = cache.blobs.remove(&name) else { continue };
         if let Some(other) = cache.blobs.get(&digest.to_string()) {
@@ -139,38 +153,38 @@ fn by_digests(mut cache: Cache, driver: &Driver) -> Cache {
             copy.last_read = copy.last_read.max(other.last_read);
         }
         cache.blobs.insert(digest.to_string(), copy);
-        for item in &mut cache.items {
-            if item.blobs.remove(&name) {
-                item.blobs.insert(digest.to_string());
-            }
-        }
+    }
+    for blobs in cache.items.iter_mut().map(|item| &mut item.blobs).chain(cache.sources.values_mut()) {
+        *blobs = std::mem::take(blobs).into_iter().map(|name| listed_as(name, &stated)).collect();
     }
     cache
 }
 
 /// Adds the scoped blobs that are listed under these digests.
-fn with_copies(mut digests: HashSet<Digest>, driver: &Driver) -> HashSet<Digest> {
-    let mut copies = driver.store.stated();
-    copies.retain(|_, digest| digests.contains(digest));
-    digests.extend(copies.into_keys());
+fn with_copies(mut digests: HashSet<Digest>, stated: &HashMap<Digest, Digest>) -> HashSet<Digest> {
+    let copies = Vec::from_iter(stated.iter().filter(|(_, digest)| digests.contains(digest)).map(|(name, _)| *name));
+    digests.extend(copies);
     digests
 }
 
 async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
     let Prune { blobs, to } = parse(&body)?;
-    let blobs = digests(blobs)?.map(|blobs| with_copies(blobs, &driver));
+    let blobs = digests(blobs)?;
     blocking(move || {
+        let stated = stated(&driver);
+        let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
         driver.upstreams.close_idle(blobs.is_none());
         let documents = if blobs.is_none() { driver.documents.prune(to) } else { 0 };
         let pruned = driver.store.prune(blobs.as_ref(), to);
-        Pruned { freed: pruned.freed + documents, ..pruned }
+        let kept = pruned.kept.into_iter().map(|(name, reason)| (listed_as(name, &stated), reason)).collect();
+        Pruned { freed: pruned.freed + documents, kept }
     })
     .await
 }
 
 async fn verify(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
-    let blobs = digests(parse::<Verify>(&body)?.blobs)?.map(|blobs| with_copies(blobs, &driver));
-    blocking(move || driver.verify_cache(blobs)).await
+    let blobs = digests(parse::<Verify>(&body)?.blobs)?;
+    blocking(move || driver.verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&driver))))).await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {

@@ -82,6 +82,12 @@ impl Front {
             answer.headers_mut().insert(PROXY_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"nydus-p2p\""));
             return answer;
         }
+        if listener == Listener::Node && !is_proxied && request.headers().contains_key(crate::sources::FOLLOWED) {
+            return self.refuse(
+                StatusCode::FORBIDDEN,
+                "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
+            );
+        }
         // A startup profile is all that a caller can store.
         if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
             return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");

@@ -320,7 +320,7 @@ impl Proxy {
         }
         let media_type = match answer.headers.get(CONTENT_TYPE) {
             Some(_) if is_page(&answer.headers) => return Err(invalid("answers with a web page")),
-            Some(_) if digest.is_none() && may_be_message(&answer.headers) && !is_manifest(&body) => {
+            _ if digest.is_none() && may_be_message(&answer.headers) && !is_manifest(&body) => {
                 return Err(invalid("answers with a text that is no manifest; is a login page or proxy in between?"));
             }
             Some(is) => is.clone(),

@@ -38,6 +38,8 @@ pub(super) const KEPT_HEADERS: [&str; 12] = [
     "x-repo-commit",
     "x-pypi-last-serial",
 ];
+/// Marks the request for a link or a redirect to another host. That may be a mirror, which would take it for one of its own node.
+pub(crate) const FOLLOWED: &str = "x-shoal-followed";
 const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BODY: usize = 4096;
 /// So many documents beyond so many bytes are received at once.
@@ -185,7 +187,11 @@ impl SourceClient {
     ) -> Result<Response, UpstreamError> {
         let (http, mut redirect) = (self.client.http(), None);
         for _ in 0..=MAX_REDIRECTS {
-            let hop = http.send(self.authorize(&request, credential));
+            let hop = Box::pin(http.send_for(
+                Some(&self.url),
+                self.authorize(&request, credential),
+                http.timeouts().first_byte,
+            ));
             let response = match redirect.take() {
                 Some(redirect) => Box::pin(http.after_redirect(redirect, &request.url, hop)).await,
                 None => hop.await,
@@ -226,6 +232,8 @@ impl SourceClient {
                     None => HeaderMap::new(),
                 },
             });
+        } else {
+            sent.headers_mut().insert(FOLLOWED, HeaderValue::from_static("1"));
         }
         sent
     }

@@ -138,6 +138,7 @@ impl Source {
             return Err(Failure::Corrupt);
         }
         self.driver.admit(&access, size);
+        pin.note_stated(crate::scope::stated(&access.origin, access.object));
         self.note_name(&file.locator, access.object, size, access.caller.is_none());
         let (key, credential) = (self.keys.key(&access), file.credential.clone());
         let whole = range == (0..size) || is_open_ended(asked);

@@ -28,7 +28,7 @@ pub(super) use file::resolve;
 pub(super) use listing::{describe, list, split};
 use route::Route;
 
-const COMMIT: &str = "x-repo-commit";
+pub(super) const COMMIT: &str = "x-repo-commit";
 const ERROR_CODE: &str = "x-error-code";
 const NO_ENTRY: &str = "EntryNotFound";
 /// Bytes of a request for `paths-info`.

@@ -20,6 +20,7 @@ use super::failure::Failure;
 use super::source::Source;
 use crate::cache::document::{Document, seconds_since_1970};
 use crate::cache::lock;
+use crate::mirror::config::source::Kind;
 use crate::mirror::metrics::DocumentLabels;
 use crate::origin::Credential;
 use crate::transfer::upstream::UpstreamError;
@@ -108,12 +109,19 @@ impl Source {
 
     pub(super) fn is_fresh(&self, document: &Document) -> bool {
         let lasts = if document.head.is_immutable && !document.head.is_refusal { Duration::MAX } else { FRESH };
-        document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
+        self.is_consent(document) && document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
+    }
+
+    /// A hub's word about a file outlasts its request only with a commit. An earlier release has also stored other redirects, and login pages.
+    fn is_consent(&self, document: &Document) -> bool {
+        self.kind != Kind::HuggingFace
+            || document.head.object.is_none()
+            || document.header(super::hub::COMMIT).is_some()
     }
 
     fn serves_outage(&self, document: &Document) -> bool {
         let lasts = if document.head.is_public { self.offline } else { self.rights.grant + self.rights.grace };
-        !document.head.is_refusal && document.age().unwrap_or_default() < lasts
+        self.is_consent(document) && !document.head.is_refusal && document.age().unwrap_or_default() < lasts
     }
 
     /// Returns a document or the source's refusal. The source's failure is an error.

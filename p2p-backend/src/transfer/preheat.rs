@@ -170,9 +170,7 @@ impl Driver {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
         let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
-        if let Origin::Registry { .. } = Origin::parse(&part.origin) {
-            pin.note_stated(context.stated());
-        }
+        pin.note_stated(context.stated());
         let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));

@@ -54,13 +54,26 @@ async fn redirects_never_reach_loopback() {
     let places = ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]", "inner.test", OUTSIDE];
     let _origin = Server::start_at(format!("{OUTSIDE}:80").parse().unwrap(), move |seen| {
         let place = places[seen.path().split('/').find_map(|part| part.parse::<usize>().ok()).unwrap()];
+        if let Some(project) = seen.path().strip_prefix("/simple/") {
+            let link = format!("<a href=\"http://{place}:81/{}-1.whl\">1</a>", project.trim_end_matches('/'));
+            return Reply::new(200).header("Content-Type", "text/html").body(link);
+        }
         Reply::new(307).header("Location", format!("http://{place}:81/blob"))
     })
     .await;
-    let node =
-        Node::start_with(OUTSIDE, 7, &[], &format!("[[source]]\nname = 's'\nkind = 'files'\nurl = 'http://{OUTSIDE}'"));
+    let node = Node::start_with(
+        OUTSIDE,
+        7,
+        &[],
+        &format!(
+            "[[source]]\nname = 's'\nkind = 'files'\nurl = 'http://{OUTSIDE}'\n\
+             [[source]]\nname = 'py'\nkind = 'pypi'\nurl = 'http://{OUTSIDE}/simple/'"
+        ),
+    );
     for (index, place) in places.iter().enumerate() {
-        for path in [format!("/files/s/{index}"), blob(&index.to_string(), &sample(100))] {
+        for path in
+            [first_link(&node, &index.to_string()), format!("/files/s/{index}"), blob(&index.to_string(), &sample(100))]
+        {
             let (status, body) = node.get(&path);
             let said = String::from_utf8_lossy(&body);
             assert!(
@@ -68,6 +81,34 @@ async fn redirects_never_reach_loopback() {
                 "{place}: {said}"
             );
         }
-        assert_eq!(target.seen().is_empty(), index < 4, "{place}");
+        assert_eq!(target.seen().is_empty(), *place != OUTSIDE, "{place}");
     }
+}
+
+fn first_link(node: &Node, project: &str) -> String {
+    let page = String::from_utf8(node.get(&format!("/pypi/py/simple/{project}/")).1).unwrap();
+    let (_, link) = page.split_once("/files/").unwrap_or_else(|| panic!("{page}"));
+    format!("/pypi/py/files/{}", link.split_once('"').unwrap().0)
+}
+
+/// An index on loopback may link to loopback, but `listen` has more rights than the caller of a package.
+#[tokio::test(flavor = "multi_thread")]
+async fn links_never_lead_into_the_mirror() {
+    let listen = std::sync::Arc::new(std::sync::OnceLock::<String>::new());
+    let linked = listen.clone();
+    let origin = Server::start(move |seen| match seen.path() {
+        "/simple/k/" => {
+            let link = format!("<a href=\"http://{}/files/s/k-1.whl\">1</a>", linked.get().unwrap());
+            Reply::new(200).header("Content-Type", "text/html").body(link)
+        }
+        _ => Reply::ranged(seen, &sample(100)),
+    })
+    .await;
+    let source =
+        |name, kind, path| format!("[[source]]\nname = '{name}'\nkind = '{kind}'\nurl = '{}'\n", origin.url(path));
+    let node =
+        Node::start_with("unused.test", 7, &[], &(source("s", "files", "/") + &source("py", "pypi", "/simple/")));
+    listen.set(node.listen.clone()).unwrap();
+    assert_eq!(node.get("/files/s/k-1.whl").0, 200);
+    assert_eq!(node.get(&first_link(&node, "k")).0, 403);
 }

@@ -50,6 +50,12 @@ impl Body {
         Ok(None)
     }
 
+    /// Returns what [`Body::peek`] has read.
+    #[doc(hidden)]
+    pub fn peeked(&self) -> &[u8] {
+        &self.peeked
+    }
+
     async fn receive(&mut self) -> Result<Option<Bytes>, HttpError> {
         let wait = self.lane.as_ref().map(|lane| lane.wait(self.stall));
         let Ok(outcome) = tokio::time::timeout(self.stall, self.response.chunk()).await else {

@@ -22,6 +22,10 @@ pub(super) enum Kind {
     DirectFresh = 2,
     /// Keeps no connection.
     ProxiedFresh = 3,
+    /// Direct, and never to loopback.
+    Remote = 4,
+    /// Keeps no connection.
+    RemoteFresh = 5,
 }
 
 impl Kind {
@@ -33,6 +37,7 @@ impl Kind {
         match self {
             Self::Direct | Self::DirectFresh => Self::DirectFresh,
             Self::Proxied | Self::ProxiedFresh => Self::ProxiedFresh,
+            Self::Remote | Self::RemoteFresh => Self::RemoteFresh,
         }
     }
 
@@ -43,7 +48,7 @@ impl Kind {
 
 /// The pools of one set of options, created on first use.
 #[derive(Debug, Default)]
-pub(super) struct Lanes(Mutex<[Option<Arc<reqwest::Client>>; 4]>);
+pub(super) struct Lanes(Mutex<[Option<Arc<reqwest::Client>>; 6]>);
 
 impl Lanes {
     /// Returns the pool of this kind, creating it with `make` if needed.

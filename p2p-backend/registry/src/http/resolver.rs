@@ -13,6 +13,9 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 use super::public::{NOT_PUBLIC, is_public};
 
+pub(super) const TO_LOOPBACK: &str =
+    "another machine has redirected or linked to this one's loopback, which is blocked";
+
 /// The addresses that a client may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Reach {
@@ -42,6 +45,17 @@ impl Reach {
     }
 }
 
+/// Whether a connection to `address` arrives on loopback.
+pub(super) fn is_this_machine(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback() || address.to_canonical().is_unspecified()
+}
+
+/// The same for a URL, without DNS.
+pub(super) fn names_this_machine(url: &Url) -> bool {
+    let address = url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
+    super::is_loopback(url) || address.is_some_and(is_this_machine)
+}
+
 fn is_link_local(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_link_local(),
@@ -58,11 +72,12 @@ pub(super) struct Resolver {
     turn: Arc<AtomicUsize>,
     reach: Reach,
     is_public_only: bool,
+    is_remote_only: bool,
 }
 
 impl Resolver {
-    pub(super) fn new(reach: Reach, is_public_only: bool) -> Self {
-        Self { turn: Arc::default(), reach, is_public_only }
+    pub(super) fn new(reach: Reach, is_public_only: bool, is_remote_only: bool) -> Self {
+        Self { turn: Arc::default(), reach, is_public_only, is_remote_only }
     }
 }
 
@@ -70,8 +85,12 @@ impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let (turn, reach, is_public_only) =
             (self.turn.fetch_add(1, Ordering::Relaxed), self.reach, self.is_public_only);
+        let is_remote_only = self.is_remote_only;
         Box::pin(async move {
             let all: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            if is_remote_only && all.iter().any(|found| is_this_machine(found.ip())) {
+                return Err(TO_LOOPBACK.into());
+            }
             let is_allowed = |address| reach.covers(address) && (!is_public_only || is_public(address));
             let found: Vec<SocketAddr> = all.iter().copied().filter(|found| is_allowed(found.ip())).collect();
             if found.is_empty() && is_public_only {

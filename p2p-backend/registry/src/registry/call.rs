@@ -225,7 +225,7 @@ impl Client {
         self.0.traffic.count_request();
         let limit = timeout.unwrap_or(self.http().timeouts().first_byte);
         // Boxed: it would enlarge every caller's future, which is moved before it is polled.
-        Ok(Box::pin(self.http().send_within(request, limit)).await?)
+        Ok(Box::pin(self.http().send_for(self.0.base.get(), request, limit)).await?)
     }
 
     /// Logs each distinct `Warning` header once.
@@ -257,7 +257,7 @@ impl Client {
             Some(AuthScheme::Basic) => Ok(self.0.identity.basic().map_or(Authorization::None, Authorization::Basic)),
             Some(AuthScheme::Token(key)) => {
                 // Boxed: this rare future would enlarge every request.
-                let text = Box::pin(self.0.identity.token(&key, is_optional)).await?;
+                let text = Box::pin(self.0.identity.token(&key, &call.url, is_optional)).await?;
                 let value = secret(&format!("Bearer {text}"))?;
                 Ok(Authorization::Token(value, key, text))
             }

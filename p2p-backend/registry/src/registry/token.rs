@@ -142,7 +142,12 @@ impl Identity {
 
     /// Returns a token for `key`, from the cache or from the token service. With `is_optional`, a cached failure is returned without a
     /// new request.
-    pub(super) async fn token(&self, key: &TokenKey, is_optional: bool) -> Result<String, RegistryError> {
+    pub(super) async fn token(
+        &self,
+        key: &TokenKey,
+        challenger: &Url,
+        is_optional: bool,
+    ) -> Result<String, RegistryError> {
         let came = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
         let mut held = slot.held.lock().await;
@@ -155,7 +160,7 @@ impl Identity {
         {
             return Err(error.clone());
         }
-        match step(Step::Token, self.fetch(key)).await {
+        match step(Step::Token, self.fetch(key, challenger)).await {
             Ok(token) => {
                 let text = token.text.clone();
                 *held = Held { token: Some(token), failed: None };
@@ -174,7 +179,7 @@ impl Identity {
         }
     }
 
-    async fn fetch(&self, key: &TokenKey) -> Result<Token, RegistryError> {
+    async fn fetch(&self, key: &TokenKey, challenger: &Url) -> Result<Token, RegistryError> {
         let (credential, get_only) = {
             let state = lock(&self.state);
             (state.credential.clone(), state.get_only.contains(&key.realm))
@@ -184,18 +189,18 @@ impl Identity {
             return Err(RegistryError::WouldLeak { to: loggable(&key.realm) });
         }
         if let Credential::Identity(_) = credential {
-            return self.post(key, &credential).await;
+            return self.post(key, challenger, &credential).await;
         }
         let can_post = shows && !get_only;
         if !can_post {
-            return match self.get(key, &credential).await {
+            return match self.get(key, challenger, &credential).await {
                 Err(error) if error.status() == Some(StatusCode::METHOD_NOT_ALLOWED) => {
-                    self.post(key, &credential).await
+                    self.post(key, challenger, &credential).await
                 }
                 outcome => outcome,
             };
         }
-        let error = match self.post(key, &credential).await {
+        let error = match self.post(key, challenger, &credential).await {
             Ok(token) => return Ok(token),
             Err(error) => error,
         };
@@ -204,14 +209,14 @@ impl Identity {
         if unreachable || error.status() == Some(StatusCode::TOO_MANY_REQUESTS) {
             return Err(error);
         }
-        let token = self.get(key, &credential).await?;
+        let token = self.get(key, challenger, &credential).await?;
         if error.status().is_some_and(|status| status.is_client_error()) {
             lock(&self.state).get_only.insert(key.realm.clone());
         }
         Ok(token)
     }
 
-    async fn post(&self, key: &TokenKey, credential: &Credential) -> Result<Token, RegistryError> {
+    async fn post(&self, key: &TokenKey, challenger: &Url, credential: &Credential) -> Result<Token, RegistryError> {
         let form = form(key, credential);
         let mut request = Request::new(Method::POST, key.realm.clone());
         let headers = request.headers_mut();
@@ -223,11 +228,11 @@ impl Identity {
         }
         *request.body_mut() = Some(form.into());
         self.traffic.count_request();
-        let response = self.http.send(request).await?;
+        let response = Box::pin(self.http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
         self.read(Method::POST, response).await
     }
 
-    async fn get(&self, key: &TokenKey, credential: &Credential) -> Result<Token, RegistryError> {
+    async fn get(&self, key: &TokenKey, challenger: &Url, credential: &Credential) -> Result<Token, RegistryError> {
         let mut url = key.realm.clone();
         {
             let mut query = url.query_pairs_mut();
@@ -248,7 +253,7 @@ impl Identity {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
         self.traffic.count_request();
-        let response = self.http.send(request).await?;
+        let response = Box::pin(self.http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
         self.read(Method::GET, response).await
     }
 

@@ -23,6 +23,7 @@ use crate::sources::failure::Failure;
 use crate::sources::lookup::successful;
 use crate::sources::request::Request;
 use crate::sources::source::{Resolved, Source, file_name};
+use crate::transfer::upstream::consent::may_be_message;
 
 /// Clients refuse to download a file without Xet if HEAD states more.
 const MAX_STATED_SIZE: u64 = 50_000_000_000;
@@ -138,7 +139,10 @@ pub(in crate::sources) async fn resolve(
     let is_described = document.header(COMMIT).is_some() || (commit.is_some() && states_hash);
     if !is_described && response.status().is_success() {
         let stated = length(response.headers());
-        if is_page(response.headers()) || size.zip(stated).is_some_and(|(size, stated)| size != stated) {
+        if is_page(response.headers())
+            || (commit.is_none() && may_be_message(response.headers()))
+            || size.zip(stated).is_some_and(|(size, stated)| size != stated)
+        {
             let reason = "answers with a web page or another size in place of the file; is its `url` that of a hub?";
             return Err(source.client.invalid(reason).into());
         }

@@ -6,12 +6,15 @@ use http::header::{CONTENT_TYPE, RANGE};
 use http::{HeaderMap, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::http::Body;
-use nydus_registry::registry::head::{content_range, is_page, length};
+use nydus_registry::registry::head::{content_range, is_page, length, no_blob};
 use nydus_registry::registry::{Call, Client, RegistryError};
 
 const CONTENT_DIGEST: &str = "docker-content-digest";
 /// A body up to this size may be a message in place of the content, and is compared with the digest.
 pub(crate) const MAX_MESSAGE: usize = 64 << 10;
+
+/// So many bytes tell text from binary data.
+const SAMPLE: usize = 4096;
 
 /// The caller may read the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +32,8 @@ impl Consent {
         }
         match length(headers) {
             None | Some(0) if is_content(path, &[]) => Some(Self { size: Some(0) }),
-            // Some registries report an unknown length as zero, and so does a server that accepts every path.
-            Some(0) => names_content.then_some(Self { size: None }),
+            // Some registries report an unknown length as zero. A login page may have no length either.
+            None | Some(0) => names_content.then_some(Self { size: None }),
             size => Some(Self { size }),
         }
     }
@@ -47,8 +50,8 @@ impl Consent {
         let malformed = |reason: &str| RegistryError::Form { url: path.to_owned(), reason: reason.into() };
         let status = answer.status();
         let headers = answer.headers().clone();
-        if is_page(&headers) {
-            return Err(malformed("with a web page"));
+        if let Some(reason) = no_blob(&headers) {
+            return Err(malformed(&reason));
         }
         let mut body = client.http().body(answer);
         if is_whole(status, &headers) {
@@ -72,10 +75,15 @@ impl Consent {
         if size.is_some_and(|size| size > MAX_MESSAGE as u64) {
             return Ok(Self { size });
         }
+        // The registry goes on sending while the body is read, so that of an archive is left at once.
+        if size.is_none() && body.peek(SAMPLE).await?.is_none() && is_binary(&body.peeked()[..SAMPLE]) {
+            return Ok(Self { size });
+        }
+        let is_markup = body.peeked().trim_ascii_start().starts_with(b"<");
         match body.peek(MAX_MESSAGE).await? {
-            None => Ok(Self { size }),
+            None if !is_markup => Ok(Self { size }),
             Some(bytes) if is_content(path, bytes) => Ok(Self { size: Some(bytes.len() as u64) }),
-            Some(_) => Err(RegistryError::Form {
+            _ => Err(RegistryError::Form {
                 url: path.to_owned(),
                 reason: "with bytes that do not match the digest: is a login page or proxy in between?".into(),
             }),
@@ -91,7 +99,13 @@ pub(super) fn is_whole(status: StatusCode, headers: &HeaderMap) -> bool {
 
 /// Whether only the body of a success can show that it is the content.
 pub(crate) fn may_be_message(headers: &HeaderMap) -> bool {
-    is_page(headers) || (is_message(headers) && !headers.contains_key(CONTENT_DIGEST))
+    let is_bare = !headers.contains_key(CONTENT_TYPE) && length(headers).is_none();
+    is_page(headers) || ((is_bare || is_message(headers)) && !headers.contains_key(CONTENT_DIGEST))
+}
+
+/// Text in an encoding of single bytes is no UTF-8 either, but has none of the first control characters.
+fn is_binary(bytes: &[u8]) -> bool {
+    std::str::from_utf8(bytes).is_err() && bytes.iter().any(|byte| *byte < b'\t')
 }
 
 /// Whether `bytes` have the digest with which `path` ends.

@@ -30,6 +30,8 @@ pub(super) enum Origin {
     Gateway,
     /// The same with a text file, which is served in ranges.
     Notice,
+    /// Has the content, and itself shows all but its owner a long page without a type or a length.
+    Untyped,
     /// Redirects everything to a store that has nothing.
     Front,
     /// Redirects everything to a file of another size.
@@ -43,11 +45,12 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Honest,
         Self::Portal,
         Self::Gateway,
         Self::Notice,
+        Self::Untyped,
         Self::Front,
         Self::Resized,
         Self::Page,
@@ -64,7 +67,7 @@ impl Origin {
     }
 
     pub(super) fn has_content(self) -> bool {
-        matches!(self, Self::Honest | Self::Portal | Self::Gateway | Self::Notice)
+        matches!(self, Self::Honest | Self::Portal | Self::Gateway | Self::Notice | Self::Untyped)
     }
 }
 
@@ -151,6 +154,7 @@ fn answer(seen: &Seen) -> Reply {
         Origin::Honest => Reply::new(401).header("WWW-Authenticate", "Basic realm=\"private\""),
         Origin::Portal => redirect("login"),
         Origin::Notice => redirect("notice"),
+        Origin::Untyped => Reply::new(200).body("<p>Log in.".repeat(7000)).framing(Framing::Chunked),
         Origin::Gateway => redirect("message"),
         // A hub's consent would state the commit too.
         Origin::Front => {

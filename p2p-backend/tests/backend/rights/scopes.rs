@@ -71,6 +71,7 @@ async fn operator_finds_a_scoped_blob_by_its_digest() {
     read_unlisted(&node);
     assert!(Way::Package.opens(&node, Origin::Honest, OWNER));
     until(node.dir.path(), || (node.metric("nydus_p2p_finished_blobs_total") == 2).then_some(()));
+    assert_eq!(cached(&node), [hex], "the package has that hash too");
     control(&node, &format!("POST /swarm/forget/{}", *DIGEST), &Value::Null);
     until(node.dir.path(), || cached(&node).is_empty().then_some(()));
     assert!(!Way::Package.opens(&node, Origin::Honest, OWNER), "the tombstone does not cover the copy");
