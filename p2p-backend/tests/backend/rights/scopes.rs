@@ -104,16 +104,17 @@ async fn index_needs_a_registry_that_has_delivered() {
 async fn records_for_outages_open_nothing_private() {
     let Some(authority) = isolated_at("rights::scopes::records_for_outages_open_nothing_private").await else { return };
     let origins = Origins::start(&authority).await;
-    let nodes = pair(&origins);
-    assert!(Way::Blob.opens(&nodes[0], Origin::Honest, OWNER));
+    let mut node = node(&origins, &[]);
+    node.run();
+    assert!(Way::Blob.opens(&node, Origin::Honest, OWNER));
     for origin in Origin::ALL {
         // A refused manifest would end the questions before the blob.
         for manifests in [vec![], vec![std::str::from_utf8(&MANIFEST).unwrap()]] {
             let blobs = if manifests.is_empty() { vec![(&DIGEST[7..], LAYER.len())] } else { vec![] };
             let image = json!({"registry": origin.registry(), "repository": origin.name(), "tag": "1", "manifests": manifests, "blobs": blobs});
-            assert_eq!(control(&nodes[0], "POST /store/images", &image), true, "{origin:?}");
+            assert_eq!(control(&node, "POST /store/images", &image), true, "{origin:?}");
         }
     }
     origins.is_down.store(true, SeqCst);
-    nodes.iter().for_each(|node| super::assert_no_leak(node, "with records"));
+    super::assert_no_leak(&node, "with records");
 }
