@@ -14,7 +14,7 @@ use futures::stream;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, RETRY_AFTER};
 use http::{HeaderValue, Method};
 use sha2::Digest as _;
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 pub(super) const CHALLENGE: &str = "Bearer realm=\"https://auth.example/token\",service=\"reg\",scope=\"x\"";
@@ -93,7 +93,11 @@ pub(super) fn sha256(bytes: &[u8]) -> String {
 
 impl Origin {
     pub(super) async fn start() -> Arc<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        // `sent` includes what waits in this buffer, which would grow to 4 MiB.
+        socket.set_send_buffer_size(256 << 10).unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(1024).unwrap();
         let origin = Arc::new(Self {
             address: listener.local_addr().unwrap(),
             objects: Mutex::default(),
