@@ -30,6 +30,18 @@ pub(crate) trait Source: Debug + Send + Sync {
         avoid: Avoid,
         progress: Progress<'r>,
     ) -> BoxFuture<'r, Result<Served, SourceError>>;
+
+    /// Repeats a read that gave corrupt data. A source with several locations looks for one whose bytes are valid.
+    fn read_again<'r>(
+        &'r self,
+        blob: &'r BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        priority: &'r Priority,
+        _is_valid: &'r (dyn Fn(&[u8]) -> bool + Sync),
+    ) -> BoxFuture<'r, Result<Served, SourceError>> {
+        self.read(blob, stored, urgency, priority, Avoid::Mirrors, &|_| {})
+    }
 }
 
 impl Source for Route {
@@ -55,5 +67,16 @@ impl Source for Route {
         progress: Progress<'r>,
     ) -> BoxFuture<'r, Result<Served, SourceError>> {
         Box::pin(self.read_with_priority(blob, stored, urgency, priority, avoid, progress))
+    }
+
+    fn read_again<'r>(
+        &'r self,
+        blob: &'r BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        priority: &'r Priority,
+        is_valid: &'r (dyn Fn(&[u8]) -> bool + Sync),
+    ) -> BoxFuture<'r, Result<Served, SourceError>> {
+        Box::pin(self.read_again(blob, stored, urgency, priority, is_valid))
     }
 }

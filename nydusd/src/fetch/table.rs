@@ -84,9 +84,19 @@ impl Loader {
         if let Ok(Some(table)) = tokio::task::spawn_blocking(move || loader.read_files()).await {
             return Ok(table);
         }
-        let stored = self.route.read(&self.info.table_object(), self.stored.clone(), Urgency::Demand).await;
-        let stored = stored.map_err(|source| ReadError::TableSource { blob: blob(), source: Box::new(source) })?;
-        let table = self.with_digests(BlobTable::read(&self.info, &stored));
+        let object = self.info.table_object();
+        let unavailable = |source| ReadError::TableSource { blob: blob(), source: Box::new(source) };
+        let parse = |stored: &[u8]| self.with_digests(BlobTable::read(&self.info, stored));
+        let mut stored = self.route.read(&object, self.stored.clone(), Urgency::Demand).await.map_err(unavailable)?;
+        let mut table = parse(&stored);
+        if let Err(error) = &table {
+            tracing::warn!(blob = %self.info.id, %error, "invalid chunk table; refetching without mirrors");
+            let is_valid = |stored: &[u8]| parse(stored).is_ok();
+            let priority = Urgency::Demand.into();
+            let read = self.route.read_again(&object, self.stored.clone(), Urgency::Demand, &priority, &is_valid);
+            stored = read.await.map_err(unavailable)?.bytes;
+            table = parse(&stored);
+        }
         let table = table.map_err(|source| ReadError::TableFormat { blob: blob(), source })?;
         // The reader does not wait for the disk.
         tokio::task::spawn_blocking(move || {

@@ -1,7 +1,8 @@
 //! One request for claimed chunks.
 //!
 //! Each chunk is decoded when its bytes have arrived, verified, handed to its waiters, written and committed, in this order. A chunk that
-//! fails verification is requested once more without mirrors; a second failure is an error that names the blob and the chunk.
+//! fails verification is requested once more without mirrors, from each of the image's sources; if all fail, the error
+//! names the blob and the chunk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,8 +12,7 @@ use bytes::Bytes;
 use nydus_rafs::BlobId;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
 use nydus_registry::http::Steps;
-use nydus_registry::registry::Progress;
-use nydus_registry::{Avoid, Priority, Served, Urgency, uncached};
+use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency, uncached};
 use tokio::runtime::Handle;
 
 use super::counters::Counters;
@@ -62,7 +62,10 @@ impl Transfer<'_> {
         let span = self.cached.span(positions);
         let (stream, mut early) = ChunkStream::new(claims, span.start, self.context.dir.verifies(), self.permit);
         let request = async {
-            let served = self.request(chunks, span.clone(), Avoid::Nothing, &|bytes| stream.progress(bytes)).await;
+            let progress = |bytes: &[u8]| stream.progress(bytes);
+            let read =
+                self.source.read(self.blob, span.clone(), self.urgency, &self.priority, Avoid::Nothing, &progress);
+            let served = self.request(chunks, span.clone(), read).await;
             (served, stream.rest())
         };
         let decode = async {
@@ -94,7 +97,13 @@ impl Transfer<'_> {
     async fn refetch(&self, claim: Claim) -> Result<ChunkBytes, ReadError> {
         self.context.counters.corrupt_chunks.add(1);
         let (at, chunk) = (claim.at(), self.cached.layout.chunk(claim.at()));
-        let served = self.request(at..at + 1, chunk.stored.clone(), Avoid::Mirrors, &|_| {}).await?;
+        let verify = self.context.dir.verifies() && chunk.digest.is_some();
+        let is_valid = |stored: &[u8]| {
+            let decode = if verify { Decoder::decode } else { Decoder::trusting };
+            decode(&mut Decoder::default(), chunk, stored).is_ok()
+        };
+        let read = self.source.read_again(self.blob, chunk.stored.clone(), self.urgency, &self.priority, &is_valid);
+        let served = self.request(at..at + 1, chunk.stored.clone(), read).await?;
         let (valid, mut invalid) = self.decode_and_store(vec![claim], chunk.stored.start, served.bytes).await;
         let Some((_, source)) = invalid.pop() else { return Ok(valid) };
         self.context.counters.corrupt_chunks.add(1);
@@ -103,16 +112,14 @@ impl Transfer<'_> {
         Err(ReadError::Corrupt { blob: self.blob.clone(), chunk: chunk.index, plain: chunk.plain.clone(), source })
     }
 
-    /// Reads `stored`, which contains `chunks`, from the source.
+    /// Awaits and counts a read of `stored`, which contains `chunks`.
     async fn request(
         &self,
         chunks: Range<usize>,
         stored: Range<u64>,
-        avoid: Avoid,
-        progress: Progress<'_>,
+        read: impl Future<Output = Result<Served, SourceError>>,
     ) -> Result<Served, ReadError> {
         let (counters, began) = (&self.context.counters, Instant::now());
-        let read = self.source.read(self.blob, stored.clone(), self.urgency, &self.priority, avoid, progress);
         let result = if TRACE.is_on() {
             let steps = Steps::default();
             let result = steps.of(read).await;

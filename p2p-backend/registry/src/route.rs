@@ -276,7 +276,33 @@ impl Route {
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
-        if stored.is_empty() {
+        let request = SourceRequest::Bytes { range: stored, priority: priority.clone(), avoid, progress };
+        self.read_bytes(blob, &request, urgency, &|_| true).await
+    }
+
+    /// Repeats a read that gave corrupt data: without mirrors, and from each location of the blob until `is_valid` accepts the bytes. Later
+    /// reads start with that location. Returns rejected bytes if no location has better ones.
+    pub async fn read_again(
+        &self,
+        blob: &BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        priority: &Priority,
+        is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
+    ) -> Result<Served, SourceError> {
+        let priority = priority.clone();
+        let request = SourceRequest::Bytes { range: stored, priority, avoid: Avoid::Mirrors, progress: &|_| {} };
+        self.read_bytes(blob, &request, urgency, is_valid).await
+    }
+
+    async fn read_bytes(
+        &self,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        urgency: Urgency,
+        is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
+    ) -> Result<Served, SourceError> {
+        if matches!(request, SourceRequest::Bytes { range, .. } if range.is_empty()) {
             return Ok(Served {
                 bytes: Bytes::new(),
                 source: self.place().into(),
@@ -284,8 +310,7 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        let request = SourceRequest::Bytes { range: stored, priority: priority.clone(), avoid, progress };
-        match self.request_any(blob, &request, urgency).await? {
+        match self.request_any(blob, request, urgency, is_valid).await? {
             (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => {
                 Ok(Served { bytes, source, from_mirror, ignores_ranges })
             }
@@ -295,7 +320,7 @@ impl Route {
 
     /// Returns the size of blob `blob` as stored.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match self.request_any(blob, &SourceRequest::Size, Urgency::Demand).await? {
+        match self.request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true).await? {
             (SourceResponse::Size(size), ..) => Ok(size),
             _ => unreachable!("the size was asked for"),
         }
@@ -305,7 +330,7 @@ impl Route {
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     #[deprecated = "use `size` and `read`, or `Client::blob`"]
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency).await? {
+        match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true).await? {
             (SourceResponse::Whole(stream), source, from_mirror) => {
                 Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
             }

@@ -1,6 +1,6 @@
 //! Other locations of a route's blobs: other repositories of the same image, or a local directory.
 //!
-//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. After a failure the next location is tried at
+//! They are looked up only when a read fails, stalls or is corrupt, so a healthy route pays nothing. After a failure the next location is tried at
 //! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
 //! the read's deadline, and later reads start with the location that succeeded.
 //!
@@ -18,7 +18,7 @@ use nydus_rafs::BlobId;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use super::source::SourceRequest;
+use super::source::{SourceRequest, SourceResponse};
 use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
 use crate::config::Config;
 use crate::registry::lock;
@@ -105,10 +105,11 @@ impl Alternatives {
         places.filter(|place| !started.contains(place)).min_by_key(comes_later)
     }
 
-    /// Records that `place` has served `blob`; returns whether the preferred location changed.
-    fn note_served(&self, blob: &BlobId, place: Place) -> bool {
+    /// Records that `place` has served `blob`; returns whether the preferred location changed. A read that only followed the preference
+    /// does not change it: another may have found that location corrupt meanwhile.
+    fn note_served(&self, blob: &BlobId, place: Place, was_preferred: bool) -> bool {
         let mut known = lock(&self.known);
-        let moved = *known.served.get(blob).unwrap_or(&known.latest) != place;
+        let moved = !was_preferred && *known.served.get(blob).unwrap_or(&known.latest) != place;
         if moved {
             known.latest = place.clone();
         }
@@ -182,12 +183,13 @@ impl Route {
     }
 
     /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
-    /// others are logged.
+    /// others are logged. Bytes that `is_valid` rejects are returned only if no location has better ones.
     pub(super) async fn request_any(
         &self,
         blob: &BlobId,
         request: &SourceRequest<'_>,
         urgency: Urgency,
+        is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Result<Reply, SourceError> {
         let (began, budget) = (Instant::now(), self.budget(urgency));
         let deadline = began + budget;
@@ -223,6 +225,7 @@ impl Route {
         let (mut started, mut running) = (Vec::new(), FuturesUnordered::new());
         let mut lookup = std::pin::pin!(Fuse::terminated());
         let mut failure = None;
+        let mut rejected = None;
         // Whether to look up more locations once the known ones are started.
         let mut outdated = true;
         loop {
@@ -239,7 +242,7 @@ impl Route {
                 _ => {}
             }
             if running.is_empty() && lookup.is_terminated() {
-                return Err(failure.expect("an attempt was started, and none has succeeded"));
+                return rejected.ok_or_else(|| failure.expect("an attempt was started, and none has succeeded"));
             }
             let stalled = async {
                 // A request that a mirror has queued is not stalled.
@@ -256,8 +259,13 @@ impl Route {
             };
             tokio::select! {
                 Some((place, outcome)) = running.next() => match outcome {
+                    Ok((reply, route)) if matches!(&reply.0, SourceResponse::Bytes(bytes, _) if !is_valid(bytes)) => {
+                        tracing::debug!(%blob, source = route.place(), "a source of the image sent corrupt data");
+                        rejected = Some(reply);
+                    }
                     Ok((reply, route)) => {
-                        if alternatives.note_served(blob, place) {
+                        let was_preferred = request.avoid() == Avoid::Nothing && place == started[0];
+                        if alternatives.note_served(blob, place, was_preferred) {
                             tracing::info!(image = self.place(), source = route.place(), "image source changed");
                         }
                         return Ok(reply);
@@ -316,6 +324,23 @@ mod tests {
 
         let error = read(&unlisted).await.unwrap_err().to_string();
         assert!(error.contains(own.path().to_str().unwrap()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn corrupt_sources_give_way_to_valid_one() {
+        let blob: BlobId = "b".parse().unwrap();
+        let [own, others @ ..] = ["own", "bad", "yes", "odd"].map(|text| {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::write(dir.path().join("b"), text).unwrap();
+            dir
+        });
+        let listed = others.iter().map(|dir| Alternative::new(directory(dir.path()), None, None)).collect();
+        let route = route(&directory(own.path()), &Arc::new(Mutex::new(listed)), &Arc::default());
+        let priority = Urgency::Demand.into();
+        let served = route.read_again(&blob, 0..3, Urgency::Demand, &priority, &|bytes| bytes == b"yes").await;
+        assert_eq!(served.unwrap().bytes, "yes");
+        route.read_again(&blob, 0..3, Urgency::Demand, &priority, &|_| false).await.unwrap();
+        assert_eq!(route.read(&blob, 0..3, Urgency::Demand).await.unwrap(), "yes");
     }
 
     #[tokio::test]
