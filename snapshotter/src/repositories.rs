@@ -6,6 +6,7 @@
 //! loaded does not count: its registry has never served the image.
 
 mod descriptions;
+mod listing;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -24,6 +25,8 @@ use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Record, Repository};
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
+pub(crate) use listing::ScannedImage;
+use listing::{Listing, Listings};
 
 /// How long a caller waits for a scan before it uses the recorded state.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,8 +34,6 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// How long a container waits for the current images, before its skipped layers are read and checked instead.
-const IMAGES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
@@ -71,12 +72,6 @@ pub(crate) struct Name {
     pub(crate) digest: String,
 }
 
-/// An image record with the layers of its manifests.
-pub(crate) struct ScannedImage {
-    pub(crate) name: Name,
-    pub(crate) layers: Arc<[Description]>,
-}
-
 /// Keeps the recorded repositories up to date.
 pub(crate) struct Repositories {
     meta: Arc<Meta>,
@@ -86,33 +81,23 @@ pub(crate) struct Repositories {
     caller: watch::Sender<Option<i32>>,
     /// containerd, after each change of its images.
     changes: watch::Sender<Option<Containerd>>,
-    /// Locked while a scan runs.
-    scanner: Mutex<Scanner>,
+    /// The start time and result of the last scan; locked while one runs.
+    last_scan: Mutex<Option<(Instant, Outcome<Containerd>)>>,
+    /// The client, until a listing fails, and the caller for which it was found.
+    connection: std::sync::Mutex<Option<(Containerd, Option<i32>)>>,
+    listings: Listings,
     /// All names of each lazy snapshot at the last scan, pulled or not.
     names: std::sync::Mutex<HashMap<u64, BTreeSet<Name>>>,
     /// The chain IDs of the images that have a lazy snapshot, by their ID in CRI.
     layers: std::sync::Mutex<HashMap<String, BTreeSet<String>>>,
-    /// The images of the last scan.
-    images: std::sync::Mutex<Arc<[ScannedImage]>>,
-    /// Whether a caller has asked for those. Until then a node without lazy snapshots reads none.
-    lists_images: AtomicBool,
     /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
     /// Whether a call has waited for containerd's location; only the first does.
     awaited: AtomicBool,
 }
 
-#[derive(Default)]
-struct Scanner {
-    /// The start time and result of the last scan.
-    last: Option<(Instant, Result<Containerd, Arc<ScanError>>)>,
-    /// The caller at that time.
-    caller: Option<i32>,
-    described: Described,
-}
-
-/// The layers of each scanned image.
-type Described = HashMap<Target, Arc<[Description]>>;
+/// A result that concurrent callers share.
+type Outcome<T> = Result<T, Arc<ScanError>>;
 
 /// A snapshot with a bootstrap.
 struct LazySnapshot {
@@ -125,9 +110,22 @@ struct LazySnapshot {
 
 impl Repositories {
     pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
-        let (address, caller, changes, scanner, names, layers, images, lists_images, warned, awaited) =
+        let (address, caller, changes, last_scan, connection, listings, names, layers, warned, awaited) =
             Default::default();
-        Self { meta, keychain, address, caller, changes, scanner, names, layers, images, lists_images, warned, awaited }
+        Self {
+            meta,
+            keychain,
+            address,
+            caller,
+            changes,
+            last_scan,
+            connection,
+            listings,
+            names,
+            layers,
+            warned,
+            awaited,
+        }
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<Option<Containerd>> {
@@ -138,7 +136,9 @@ impl Repositories {
     pub(crate) fn record_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {
             Ok(Some(pid)) if sockets::is_containerd(pid) => {
-                self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid));
+                if self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid)) {
+                    self.listings.outdate();
+                }
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot identify the caller"),
@@ -171,8 +171,12 @@ impl Repositories {
     async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
         let containerd = self.scan().await?;
         let changed = Notify::new();
+        let note_change = || {
+            self.listings.outdate();
+            changed.notify_one();
+        };
         // Covers the changes before the subscription began.
-        changed.notify_one();
+        note_change();
         let scans = async {
             loop {
                 changed.notified().await;
@@ -180,7 +184,7 @@ impl Repositories {
             }
         };
         tokio::select! {
-            ended = containerd.watch_images(|| changed.notify_one()) => {
+            ended = containerd.watch_images(note_change) => {
                 Err(Arc::new(ended.map_or_else(ScanError::from, |()| ScanError::Call("the events ended".to_owned()))))
             }
             failed = scans => failed,
@@ -198,35 +202,25 @@ impl Repositories {
         self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT }).await;
     }
 
-    /// Returns the images that containerd has now; none if it does not answer, because those of an earlier scan may lack the newest.
-    pub(crate) async fn current_images(self: &Arc<Self>) -> Arc<[ScannedImage]> {
-        self.lists_images.store(true, Ordering::Relaxed);
-        if !self.refresh_within(IMAGES_TIMEOUT).await {
-            return Arc::default();
-        }
-        self.images.lock().expect("not poisoned").clone()
-    }
-
-    /// Returns whether the scan has succeeded in time.
-    async fn refresh_within(self: &Arc<Self>, limit: Duration) -> bool {
+    async fn refresh_within(self: &Arc<Self>, limit: Duration) {
         let this = self.clone();
         let scan = tokio::spawn(async move {
-            let outcome = this.scan().await;
-            if let Err(error) = &outcome
-                && !this.warned.swap(true, Ordering::Relaxed)
-            {
-                tracing::warn!(
-                    error = full_text(&**error),
-                    "cannot ask containerd for the other sources of images: if it is running, set containerd.address"
-                );
+            if let Err(error) = this.scan().await {
+                this.warn_once(&error);
             }
-            outcome.is_ok()
         });
-        let ended = tokio::time::timeout(limit, scan).await;
-        if ended.is_err() {
+        if tokio::time::timeout(limit, scan).await.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
-        matches!(ended, Ok(Ok(true)))
+    }
+
+    fn warn_once(&self, error: &ScanError) {
+        if !self.warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                error = full_text(error),
+                "cannot ask containerd for the other sources of images: if it is running, set containerd.address"
+            );
+        }
     }
 
     /// Returns the names of the images that contain each lazy snapshot.
@@ -252,27 +246,36 @@ impl Repositories {
     }
 
     /// Scans once; concurrent callers share a scan that began after their call.
-    async fn scan(&self) -> Result<Containerd, Arc<ScanError>> {
+    async fn scan(&self) -> Outcome<Containerd> {
         let called = Instant::now();
-        let mut scanner = self.scanner.lock().await;
-        let (began, caller) = (Instant::now(), *self.caller.borrow());
-        let connected = match &scanner.last {
-            Some((last, outcome)) if *last >= called => return outcome.clone(),
-            Some((_, Ok(containerd))) if scanner.caller == caller => Some(containerd.clone()),
-            _ => None,
-        };
+        let mut last_scan = self.last_scan.lock().await;
+        if let Some((_, outcome)) = last_scan.as_ref().filter(|(began, _)| *began >= called) {
+            return outcome.clone();
+        }
+        let began = Instant::now();
         let outcome = async {
-            let containerd = match connected {
-                Some(containerd) => containerd,
-                None => self.connect(caller).await?,
-            };
-            self.record(&containerd, &mut scanner.described).await?;
+            let containerd = self.containerd().await?;
+            let snapshots = self.blocking(lazy_snapshots).await.map_err(ScanError::from)?;
+            if !snapshots.is_empty() {
+                self.record(&containerd, snapshots, &*self.list(began).await?).await?;
+            }
             self.warned.store(false, Ordering::Relaxed);
             Ok(containerd)
         };
-        let outcome = outcome.await.map_err(Arc::new);
-        (scanner.last, scanner.caller) = (Some((began, outcome.clone())), caller);
+        let outcome = outcome.await;
+        *last_scan = Some((began, outcome.clone()));
         outcome
+    }
+
+    async fn containerd(&self) -> Result<Containerd, ScanError> {
+        let caller = *self.caller.borrow();
+        let connection = self.connection.lock().expect("not poisoned").clone();
+        if let Some((containerd, _)) = connection.filter(|(_, found_for)| *found_for == caller) {
+            return Ok(containerd);
+        }
+        let containerd = self.connect(caller).await?;
+        *self.connection.lock().expect("not poisoned") = Some((containerd.clone(), caller));
+        Ok(containerd)
     }
 
     /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it needs a snapshot.
@@ -307,17 +310,16 @@ impl Repositories {
         Err(failure)
     }
 
-    async fn record(&self, containerd: &Containerd, described: &mut Described) -> Result<(), ScanError> {
-        let snapshots = self.blocking(lazy_snapshots).await?;
-        if snapshots.is_empty() && !self.lists_images.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        let images = containerd.images().await?;
-        let scanned = describe(containerd, &images, described).await?;
-        *self.images.lock().expect("not poisoned") = scanned.into();
+    async fn record(
+        &self,
+        containerd: &Containerd,
+        snapshots: Vec<LazySnapshot>,
+        listing: &Listing,
+    ) -> Result<(), ScanError> {
+        let images = &listing.records;
         let chain_ids = |layers: &[Description]| layers.iter().map(|layer| layer.chain_id.clone()).collect();
         let chains: HashMap<&Target, BTreeSet<String>> =
-            described.iter().map(|(target, layers)| (target, chain_ids(layers))).collect();
+            listing.images.iter().map(|image| (&image.target, chain_ids(&image.layers))).collect();
         // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
         let named = images.iter().filter(|image| !image.name.starts_with("sha256:"));
         let named: Vec<(&Image, Reference)> =
@@ -328,7 +330,7 @@ impl Repositories {
         }
 
         let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
-        for Image { name, target: Target { digest, .. } } in &images {
+        for Image { name, target: Target { digest, .. } } in images {
             by_digest.entry(digest).or_default().push(Name { name: name.clone(), digest: digest.clone() });
         }
         let names_of = |snapshot: &LazySnapshot| {
@@ -378,33 +380,6 @@ impl Repositories {
             .await
             .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
-}
-
-/// Reads the manifests that `described` lacks. An image is listed by its ID in CRI only if it has no other name.
-async fn describe(
-    containerd: &Containerd,
-    images: &[Image],
-    described: &mut Described,
-) -> Result<Vec<ScannedImage>, ScanError> {
-    let is_id = |image: &Image| image.name.starts_with("sha256:");
-    let named: HashSet<_> = images.iter().filter(|image| !is_id(image)).map(|image| image.target.content()).collect();
-    let images =
-        Vec::from_iter(images.iter().filter(|image| !is_id(image) || !named.contains(&image.target.content())));
-    let current: HashSet<&Target> = images.iter().map(|image| &image.target).collect();
-    described.retain(|target, _| current.contains(target));
-    let mut scanned = Vec::new();
-    for Image { name, target } in images {
-        let layers = match described.get(target) {
-            Some(layers) => layers.clone(),
-            None => descriptions::read(containerd, target).await?.into(),
-        };
-        // An empty result is not cached: the pull may still be fetching the documents.
-        if !layers.is_empty() {
-            described.insert(target.clone(), layers.clone());
-        }
-        scanned.push(ScannedImage { name: Name { name: name.clone(), digest: target.digest.clone() }, layers });
-    }
-    Ok(scanned)
 }
 
 async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {

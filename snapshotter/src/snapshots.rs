@@ -163,7 +163,7 @@ impl Snapshots {
         }
         // A layer that is unpacked on a false one stays its child, so the containers on it are refused too.
         if layer.target.is_none() || kind == Kind::View {
-            self.admit(&parent, &ancestors).await?;
+            self.admit(&key, &parent, &ancestors).await?;
         }
         let (chain, served) = match plan {
             Plan::Supply { target } => {

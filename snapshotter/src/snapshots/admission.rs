@@ -1,19 +1,23 @@
 //! Keeps new containers off a layer that was taken on one image's word while another image describes it otherwise.
 //!
 //! containerd reuses a snapshot for every image with its chain ID, without a call, and does not say which image a container is of. So each
-//! new container and view is judged by all images that have its layers. Where those are not known, a layer counts as disputed.
+//! new container and view is judged by all images of its namespace that have its layers. Where those are not known, a layer counts as
+//! disputed. Images of other snapshotters count too: containerd may put them on the snapshot before it labels them.
 //!
 //! | layer | rests on | if it is disputed |
 //! | --- | --- | --- |
 //! | eStargz | its blob and table of contents | it is checked against its diff ID |
 //! | the top of a detected image | the repository or index in which the Nydus image was found | the same |
 //! | Nydus data without a bootstrap above, or an unpacked layer whose files belie its kind | annotations | it is refused: no diff ID covers annotations |
+//! | a Nydus bootstrap, which hides all below it | its annotation | the same, but only for an image that is already known |
 //!
-//! The others need no look at any image. Indexes have computed their diff IDs, and containerd that of a bootstrap, which hides all below it.
+//! The others need no look at any image: indexes have computed their diff IDs.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use nydus_registry::registry::Reference;
+use nydus_registry::text;
 
 use super::plain::{self, Detected, Verdict};
 use super::{Inner, Result, Snapshots};
@@ -25,6 +29,8 @@ use crate::status::SnapshotError;
 
 /// Images in one part of a message.
 const MAX_NAMED: usize = 3;
+/// Precedes the advice to remove images where an outage may be the only fault.
+const TRY_AGAIN: &str = "try again first; only if that lasts while the registry works,";
 
 /// A snapshot whose files its chain ID does not prove.
 struct Unproved {
@@ -38,60 +44,121 @@ enum Basis {
     Annotations,
     /// A container would see the tar's own files, or fail to mount. So only an image that is known to differ refuses it.
     Tar,
+    /// The top of every Nydus image, whose start must not depend on containerd's API.
+    Bootstrap,
     Estargz {
         parent: Option<String>,
     },
     Detected(Detected),
 }
 
-/// The names of the images that have a layer.
+/// Images by namespace and name.
+type Names<'i> = BTreeSet<(&'i str, &'i str)>;
+
+/// The images that have a layer.
 #[derive(Default)]
 struct Parties<'i> {
-    agreeing: BTreeSet<&'i str>,
-    differing: BTreeSet<&'i str>,
+    agreeing: Names<'i>,
+    differing: Names<'i>,
+}
+
+/// Why a layer is not taken on trust.
+enum Doubt {
+    /// By these images.
+    Contradicted(String),
+    Unconfirmed,
 }
 
 impl Snapshots {
-    /// Fails unless a new container or view may stand on `parent`. `ancestors` begin with that.
-    pub(super) async fn admit(&self, parent: &str, ancestors: &[Record]) -> Result<()> {
+    /// Fails unless the new container or view `key` may stand on `parent`. `ancestors` begin with that.
+    pub(super) async fn admit(&self, key: &str, parent: &str, ancestors: &[Record]) -> Result<()> {
         let Some(plain) = self.inner.plain.get() else { return Ok(()) };
         let parent = parent.to_owned();
         let ancestors = ancestors.to_vec();
         let layers = self.blocking(move |inner| inner.unproved(&parent, &ancestors)).await?;
-        if layers.is_empty() {
-            return Ok(());
-        }
-        let images = self.inner.daemons.repositories().current_images().await;
+        let namespace = namespace_of(key);
+        let images = match &layers[..] {
+            [] => return Ok(()),
+            [(layer @ Unproved { basis: Basis::Bootstrap, .. }, _)] => {
+                Some(self.images_for_bootstrap(layer, namespace).await)
+            }
+            _ => self.inner.daemons.repositories().current_images().await,
+        };
         let mut outcome = Ok(());
         for (layer, verdict) in layers {
-            let parties = layer.parties(&images);
-            let verdict = match (verdict, &layer.basis) {
-                (Some(verdict), _) => verdict,
-                (None, _) if parties.differing.is_empty() && !parties.agreeing.is_empty() => continue,
-                (None, Basis::Tar) if parties.differing.is_empty() => continue,
-                (None, Basis::Annotations | Basis::Tar) => {
-                    let fault = if parties.differing.is_empty() {
-                        "has Nydus annotations that no image confirms (is containerd.address right?)"
-                    } else {
-                        "has Nydus annotations that another image contradicts"
-                    };
+            let parties = layer.parties(images.as_deref().unwrap_or_default());
+            let verdict = match (verdict, parties.doubt(namespace), &layer.basis) {
+                (Some(verdict), ..) => verdict,
+                (None, None, _) | (None, Some(Doubt::Unconfirmed), Basis::Tar | Basis::Bootstrap) => continue,
+                (None, Some(Doubt::Unconfirmed), Basis::Annotations) => {
+                    let fault =
+                        "has Nydus annotations that no image confirms: check containerd.address; if that is right,";
                     return Err(SnapshotError::Image(layer.refusal(&parties, fault)));
                 }
-                (None, _) => plain.check(&layer.record).await.map_err(|error| {
-                    let fault = format!("could not be checked against its diff ID yet ({error:#})");
-                    SnapshotError::Unavailable(layer.refusal(&parties, &fault))
-                })?,
+                (None, Some(Doubt::Contradicted(others)), Basis::Annotations | Basis::Tar | Basis::Bootstrap) => {
+                    return Err(SnapshotError::Image(layer.contradiction(&parties, &others)));
+                }
+                (None, Some(doubt), Basis::Estargz { .. } | Basis::Detected(_)) => {
+                    let why = match doubt {
+                        Doubt::Contradicted(others) => format!("it is described otherwise by {others}"),
+                        Doubt::Unconfirmed if images.is_some() => "no image of the namespace has it".to_owned(),
+                        Doubt::Unconfirmed => "containerd does not list its images".to_owned(),
+                    };
+                    // The check may need the repository of a pull that has just ended.
+                    self.inner.daemons.repositories().refresh().await;
+                    plain.check(&layer.record, why).await.map_err(|error| {
+                        let error = text::report(&*error);
+                        let fault = format!("could not be checked against its diff ID yet ({error}): {TRY_AGAIN}");
+                        SnapshotError::Unavailable(layer.refusal(&parties, &fault))
+                    })?
+                }
             };
             match verdict {
                 Verdict::Matches => break,
                 // A check covers the layers below, so the lowest layer that fails is the false one.
                 Verdict::Differs(why) => {
-                    let fault = format!("does not match its diff ID ({why})");
+                    let fault = format!("does not match its diff ID ({why}):");
                     outcome = Err(SnapshotError::Image(layer.refusal(&parties, &fault)));
                 }
             }
         }
         outcome
+    }
+
+    /// Asks containerd only if a known image would refuse the layer, because that may have been removed since.
+    async fn images_for_bootstrap(&self, layer: &Unproved, namespace: Option<&str>) -> Arc<[ScannedImage]> {
+        let repositories = self.inner.daemons.repositories();
+        let known = repositories.known_images().await;
+        let doubt = layer.parties(&known).doubt(namespace);
+        match doubt {
+            Some(Doubt::Contradicted(_)) => repositories.current_images().await.unwrap_or(known),
+            Some(Doubt::Unconfirmed) | None => known,
+        }
+    }
+
+    /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
+    pub(super) async fn unreadable_base(&self, record: &Record, error: anyhow::Error) -> SnapshotError {
+        let images = self.inner.daemons.repositories().current_images().await.unwrap_or_default();
+        let chain_id = record.labels.get(labels::TARGET);
+        let holders = images.iter().filter(|image| image.layers.iter().any(|layer| Some(&layer.chain_id) == chain_id));
+        SnapshotError::Unavailable(format!(
+            "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
+            pulled_for(record),
+            text::report(&*error),
+            removal(&[&holders.map(name).collect()])
+        ))
+    }
+}
+
+impl Parties<'_> {
+    /// Judges the layer for a container in `namespace`, which cannot be of another namespace's image.
+    fn doubt(&self, namespace: Option<&str>) -> Option<Doubt> {
+        let counts = |image: &(&str, &str)| namespace.is_none_or(|namespace| namespace == image.0);
+        match list(&self.differing.iter().copied().filter(counts).collect()) {
+            Some(others) => Some(Doubt::Contradicted(others)),
+            None if self.agreeing.iter().any(counts) => None,
+            None => Some(Doubt::Unconfirmed),
+        }
     }
 }
 
@@ -116,6 +183,7 @@ impl Inner {
                         (Content::Bootstrap, Holds::Neither) | (Content::Files, Holds::OnlyBootstrap) => {
                             Some(Basis::Tar)
                         }
+                        (Content::Bootstrap, Holds::OnlyBootstrap) => Some(Basis::Bootstrap),
                         _ => None,
                     }
                 }
@@ -141,7 +209,7 @@ impl Unproved {
         for image in images {
             for layer in image.layers.iter().filter(|layer| layer.chain_id == self.chain_id) {
                 let side = if self.agrees(image, layer) { &mut parties.agreeing } else { &mut parties.differing };
-                side.insert(&image.name.name);
+                side.insert(name(image));
             }
         }
         parties
@@ -152,7 +220,7 @@ impl Unproved {
     fn agrees(&self, image: &ScannedImage, layer: &Description) -> bool {
         let own = &self.record.labels;
         match &self.basis {
-            Basis::Annotations | Basis::Tar => layer.content == labels::content(own),
+            Basis::Annotations | Basis::Tar | Basis::Bootstrap => layer.content == labels::content(own),
             Basis::Estargz { parent } => {
                 layer.content == Content::Files
                     && layer.parent == *parent
@@ -161,31 +229,67 @@ impl Unproved {
             }
             // Any repository can hold a copy of the manifest, with another Nydus image beside it.
             Basis::Detected(Detected { index }) => {
-                let repositories = image.name.name.parse::<Reference>().ok().zip(labels::reference(own));
+                let repositories = image.name.parse::<Reference>().ok().zip(labels::reference(own));
                 let is_same_repository = repositories.is_some_and(|(one, other)| name_of(&one) == name_of(&other));
-                let is_same_index = index.as_ref() == Some(&image.name.digest);
+                let is_same_index = index.as_ref() == Some(&image.target.digest);
                 own.get(labels::MANIFEST_DIGEST) == Some(&layer.manifest) && (is_same_repository || is_same_index)
             }
         }
     }
 
-    fn refusal(&self, parties: &Parties<'_>, fault: &str) -> String {
+    fn owner(&self, parties: &Parties<'_>) -> String {
         // containerd's records come first, because an annotation can put any name into the label.
-        let labelled = || labels::reference(&self.record.labels).map(|image| image.to_string());
-        let owner = list(&parties.agreeing).or_else(labelled).unwrap_or_else(|| "an unknown image".to_owned());
-        let others = list(&parties.differing).unwrap_or_else(|| "all other images with that layer".to_owned());
+        list(&parties.agreeing).unwrap_or_else(|| pulled_for(&self.record))
+    }
+
+    fn refusal(&self, parties: &Parties<'_>, fault: &str) -> String {
+        let advice = removal(&[&parties.agreeing, &parties.differing]);
+        format!("the layer {} of {} {fault} {advice}", self.chain_id, self.owner(parties))
+    }
+
+    fn contradiction(&self, parties: &Parties<'_>, others: &str) -> String {
         format!(
-            "the layer {} of {owner} {fault}: remove that image; then remove {others}, and pull again",
-            self.chain_id
+            "{} and {others} share the layer {}, and one has Nydus annotations that another image contradicts; either may be \
+             false, so keep the one that you trust: {}",
+            self.owner(parties),
+            self.chain_id,
+            removal(&[&parties.agreeing, &parties.differing])
         )
     }
 }
 
-fn list(names: &BTreeSet<&str>) -> Option<String> {
-    let first = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
+/// containerd's keys are `NAMESPACE/NUMBER/NAME`.
+fn namespace_of(key: &str) -> Option<&str> {
+    let (namespace, rest) = key.split_once('/')?;
+    let (number, _) = rest.split_once('/')?;
+    number.parse::<u64>().is_ok().then_some(namespace)
+}
+
+fn name(image: &ScannedImage) -> (&str, &str) {
+    (&image.target.namespace, &image.name)
+}
+
+fn pulled_for(record: &Record) -> String {
+    labels::reference(&record.labels).map_or_else(|| "an unknown image".to_owned(), |image| image.to_string())
+}
+
+/// Returns the advice that frees a snapshot, which any one image or container keeps.
+fn removal(holders: &[&Names<'_>]) -> String {
+    let named = Vec::from_iter(holders.iter().copied().filter_map(list));
+    let images = if named.is_empty() {
+        "all images with that layer, in every namespace".to_owned()
+    } else {
+        named.join(" and ")
+    };
+    format!("remove {images}, with their containers; then pull again only what you trust")
+}
+
+fn list(names: &Names<'_>) -> Option<String> {
+    let first = names.iter().take(MAX_NAMED).map(|(namespace, name)| format!("{name} (namespace {namespace})"));
+    let first = Vec::from_iter(first).join(", ");
     match names.len() {
         0 => None,
         1..=MAX_NAMED => Some(first),
-        count => Some(format!("{first} and {} more", count - MAX_NAMED)),
+        count => Some(format!("{first} and {} more with that layer", count - MAX_NAMED)),
     }
 }

@@ -35,7 +35,9 @@ impl Snapshots {
         if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&record.labels)) {
             // The kernel parses no metadata that rests on another node's word.
             may_use_erofs &= plain.is_proved(record, purpose == Use::New).await?;
-            plain.complete(record).await?;
+            if let Err(error) = plain.complete(record).await {
+                return Err(self.unreadable_base(record, error).await);
+            }
         }
         if may_use_erofs && let Some(lower) = daemons.erofs_lower(record, map).await? {
             return Ok(lower);

@@ -245,7 +245,7 @@ async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
     fixture.deploy("app", &layers).await?;
     let url = format!("http://{}/v2/liar/blobs/{}", fixture.registry.host, digest(&false_layer[0].gzip));
     run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
-    fixture.ensure_refused(CRI, &false_layer, "liar", "could not be checked")?;
+    fixture.ensure_refused(CRI, &false_layer, "liar", "try again first")?;
     fixture.push("liar", &false_layer).await?;
     fixture.ensure_refused(CRI, &layers, "liar", "does not match its diff ID")?;
 
@@ -281,7 +281,64 @@ async fn false_layer_serves_no_other_namespace() -> Result<()> {
     request.metadata_mut().insert("containerd-namespace", "other".parse()?);
     let prepared = stack::snapshots(&fixture.node.containerd.socket).prepare(request).await;
     ensure!(prepared.is_err_and(|status| status.code() == tonic::Code::AlreadyExists));
-    fixture.ensure_refused("other", &layers, "liar", "does not match its diff ID")
+    fixture.ensure_refused("other", &layers, "liar", "does not match its diff ID")?;
+    let advice = format!("{} (namespace other), with their containers", fixture.name("app"));
+    fixture.ensure_refused("other", &layers, "liar", &advice)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_of_other_namespace_disputes_nothing() -> Result<()> {
+    let Some(mut fixture) = Fixture::new("claim-elsewhere", &[])? else { return Ok(()) };
+    let layers = [lazy("data", "right")?];
+    fixture.deploy("app", &layers).await?;
+    ensure!(fixture.read(&layers)? == "right");
+    fixture.push("recompressed", &[recompressed(&layers[0])?]).await?;
+    fixture.ctr("other", &["content", "fetch", "--plain-http", &fixture.name("recompressed")])?;
+    fixture.registry.process.crash()?;
+    ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-source", &[])? else { return Ok(()) };
+    let layers = [lazy("data", "right")?];
+    fixture.deploy("bad", &layers).await?;
+    let hex = Algorithm::Sha256.digest(&layers[0].gzip).to_string();
+    let blobs = fixture.scratch.path().join("registry/data/docker/registry/v2/blobs/sha256");
+    fs::write(blobs.join(&hex[..2]).join(&hex).join("data"), vec![0; layers[0].gzip.len()])?;
+    ensure!(fixture.read(&layers).is_err());
+
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    image::push(&image::client(&other.host)?, "good", "1", &layers, json!({})).await?;
+    fixture.ctr(CRI, &["content", "fetch", "--plain-http", &format!("{}/good:1", other.host)])?;
+    ensure!(fixture.read(&layers)? == "right");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bootstrap_hides_no_layer_of_plain_image() -> Result<()> {
+    let Some(mut fixture) = Fixture::new("claim-bootstrap", &[])? else { return Ok(()) };
+    let blob = tar(&[file("data", "wrong")]);
+    let layers = [plain("data", "right")?, fixture.bootstrap_of(&blob)?];
+    let data = Layer { gzip: blob, ..annotated(&layers[0], DATA, "true") };
+    fixture.deploy("nydus", &[data, annotated(&layers[1], BOOTSTRAP, "true")]).await?;
+    ensure!(fixture.read(&layers)? == "wrong");
+    fixture.deploy("plain", &layers).await?;
+    for party in ["nydus", "plain"] {
+        fixture.ensure_refused(CRI, &layers, party, "either may be false")?;
+    }
+    fixture.remove("plain").await?;
+    ensure!(fixture.read(&layers)? == "wrong", "a removed image disputes nothing");
+
+    fixture.pull("plain").await?;
+    fixture.remove("nydus").await?;
+    fixture.restart()?;
+    fixture.ensure_refused(CRI, &layers, "plain", "either may be false")?;
+    fixture.remove("plain").await?;
+    fixture.pull("plain").await?;
+    ensure!(fixture.read(&layers)? == "right");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -338,7 +395,13 @@ async fn detected_image_serves_other_repositories_only_after_check() -> Result<(
     fixture.add_nydus_image("liar", "other").await?;
     fixture.pull("liar").await?;
     fixture.deploy("base", &base).await?;
-    fixture.ensure_refused(CRI, &base, "liar", "that of another layer")
+    fixture.ensure_refused(CRI, &base, "liar", "that of another layer")?;
+    fixture.remove("liar").await?;
+    fixture.ensure_refused(CRI, &base, "base", "with their containers")?;
+    fixture.remove("base").await?;
+    fixture.pull("base").await?;
+    ensure!(fixture.read(&base)? == "base");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -51,12 +51,12 @@ impl Verdict {
 
 impl PlainImages {
     /// Checks a snapshot once. The work goes on if the caller leaves, and its next call joins it.
-    pub(crate) async fn check(self: &Arc<Self>, record: &Record) -> Result<Verdict> {
-        let task = tokio::spawn(self.clone().check_in_turn(record.clone()));
-        tokio::time::timeout(PATIENCE, task).await.context("it is still being read; try again first")??
+    pub(crate) async fn check(self: &Arc<Self>, record: &Record, why: String) -> Result<Verdict> {
+        let task = tokio::spawn(self.clone().check_in_turn(record.clone(), why));
+        tokio::time::timeout(PATIENCE, task).await.context("it is still being read")??
     }
 
-    async fn check_in_turn(self: Arc<Self>, record: Record) -> Result<Verdict> {
+    async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
         let id = record.id;
         let _turn = self.turn(id).lock_owned().await;
         let layout = self.layout.clone();
@@ -65,7 +65,7 @@ impl PlainImages {
         }
         let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
         let image = record.labels.get(labels::IMAGE_REF).cloned();
-        tracing::info!(chain_id, image, "checking a skipped layer against its diff ID");
+        tracing::info!(chain_id, image, why, "checking a skipped layer against its diff ID");
         let own = self.clone();
         let mut layers = Vec::new();
         for (snapshot, blob) in blocking(move || blobs_of(&own.meta, &own.layout, record)).await? {

@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use nydus_registry::control::plain::Claim;
-use nydus_registry::{Urgency, input, private, text};
+use nydus_registry::{Urgency, input, private};
 use serde::{Deserialize, Serialize};
 
 use super::builder::Input;
@@ -176,24 +176,18 @@ impl PlainImages {
     }
 
     /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
-    pub(crate) async fn complete(self: &Arc<Self>, record: &Record) -> Result<(), SnapshotError> {
+    pub(crate) async fn complete(self: &Arc<Self>, record: &Record) -> Result<()> {
         let path = self.layout.upper(record.id).join(bootstrap::PATH);
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
         let turn = self.turn(record.id);
         let (own, record) = (self.clone(), record.clone());
-        let image = record.labels.get(labels::IMAGE_REF).cloned().unwrap_or_default();
         let task = tokio::spawn(async move {
             let _turn = turn.lock().await;
             if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record).await }
         });
-        task.await.unwrap_or_else(|error| Err(anyhow!(error))).map_err(|error| {
-            SnapshotError::Unavailable(format!(
-                "cannot get the files of a base layer that was skipped for {image}: {}; if that lasts, remove that image",
-                text::report(&*error)
-            ))
-        })
+        task.await?
     }
 
     async fn make_bootstrap(&self, record: Record) -> Result<()> {
