@@ -9,6 +9,8 @@
 //! - [`daemons`] runs nydusd and mounts images. It learns their other sources from containerd (`repositories`).
 //! - [`auth`] resolves registry credentials.
 //! - [`meta`] is the database, [`layout`] has the paths, and [`labels`] parses containerd's labels.
+// To prove the future of a registry read `Send`, the compiler descends through more than its default of 128 types.
+#![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
 pub mod api;
