@@ -37,7 +37,7 @@ fn main() -> ExitCode {
             ));
             return ExitCode::FAILURE;
         }
-        Err(error) => error.exit(),
+        Err(error) => nydus_package::usage::exit(error),
     };
     match start(&invocation, &role) {
         Ok(()) => ExitCode::SUCCESS,

@@ -90,7 +90,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    let flags = Flags::parse();
+    let flags = Flags::try_parse().unwrap_or_else(nydus_package::usage::exit);
     if let Some(path) = &flags.from_dragonfly {
         let text = nydus_backend::mirror::from_dragonfly(path).context("translating dfdaemon's configuration")?;
         return Ok(write!(std::io::stdout(), "{text}")?);

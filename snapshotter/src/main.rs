@@ -23,9 +23,9 @@ fn main() -> ExitCode {
     }
     let (args, warnings) = match cli::normalize_go_flags(std::env::args_os()) {
         Ok(args) => cli::without_retired(args),
-        Err(why) => Cli::command().error(ErrorKind::InvalidValue, why).exit(),
+        Err(why) => nydus_package::usage::exit(Cli::command().error(ErrorKind::InvalidValue, why)),
     };
-    let cli = Cli::parse_from(args);
+    let cli = Cli::try_parse_from(args).unwrap_or_else(nydus_package::usage::exit);
     if cli.version {
         // Tools parse these two lines.
         println!("Version:     v{}", env!("CARGO_PKG_VERSION"));

@@ -10,3 +10,4 @@ mod package;
 mod plain;
 mod promises;
 mod runtime;
+mod usage;

@@ -1,6 +1,8 @@
 //! Man pages and shell completions for the packages, generated from each program's own command line definition.
 #![forbid(unsafe_code)]
 
+pub mod usage;
+
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;

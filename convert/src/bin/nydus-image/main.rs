@@ -175,7 +175,10 @@ fn main() -> ExitCode {
         return exit;
     }
     nydus_convert::allocator::limit_malloc_arenas();
-    let cli = Cli::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
+    let cli = command()
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .unwrap_or_else(nydus_package::usage::exit);
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -80,7 +80,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // Upstream exits with 0 or 1 only.
             let failed = error.use_stderr();
-            drop(error.print());
+            drop(nydus_package::usage::print(&error));
             return if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         }
     };

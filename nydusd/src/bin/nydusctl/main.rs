@@ -98,7 +98,7 @@ async fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
     }
-    match run(Cli::parse()).await {
+    match run(Cli::try_parse().unwrap_or_else(nydus_package::usage::exit)).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("Error: {}", text::report(&*error));

@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
     }
-    match run(Cli::parse()) {
+    match run(Cli::try_parse().unwrap_or_else(nydus_package::usage::exit)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("shoal-node: {}", text::report(&*error));
