@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::CacheDir;
+use crate::cache::{self, CacheDir};
 use crate::config::{Config, Extensions};
 use crate::events::EventLog;
 use crate::fetch::{Counters, blocking};
@@ -130,6 +130,8 @@ impl Instance {
             }
         };
         let deadline = spec.config.request_deadline();
+        // All images of a node have the same bucket, and each falls back on its own repository. So they share no unverified data.
+        let has_fallback = renewal.is_some() && spec.config.backend.store().is_some();
         let options = RouteOptions { deadline, pools, renewal, ..RouteOptions::default() };
         let route =
             Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
@@ -138,7 +140,8 @@ impl Instance {
             amplify: spec.config.rafs.batch_size,
             ..Options::default()
         };
-        let store = store.image(reading, Arc::new(Counters::default()));
+        let mut store = store.image(reading, Arc::new(Counters::default()));
+        store.context.own_scope = has_fallback.then(|| cache::Scope::of(&spec.source.to_string_lossy()));
         let stop = CancellationToken::new();
         let load = |bootstrap| Loaded::open(bootstrap, &spec.source, &store, &route, stop.child_token());
         let residency = Residency::new(file, bootstrap.map(load).transpose()?);

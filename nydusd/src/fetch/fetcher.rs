@@ -51,7 +51,7 @@ impl Fetcher {
         let (table, cached) = match table {
             // The layout has the chunks from now on.
             Table::Known(known) => {
-                (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known, source.scope())?))
+                (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known, context.scope(&*source))?))
             }
             lazy @ Table::Lazy(_) => (lazy, None),
         };
@@ -80,7 +80,7 @@ impl Fetcher {
     /// Fetches the chunk table if needed.
     pub(crate) async fn cached(&self) -> Result<&CachedBlob, ReadError> {
         let open = |table: &ChunkTable| {
-            self.context.dir.open_blob(&self.info, table, self.source.scope()).map_err(ReadError::Table)
+            self.context.dir.open_blob(&self.info, table, self.context.scope(&*self.source)).map_err(ReadError::Table)
         };
         let load = async || match &self.table {
             Table::Known(table) => open(table),

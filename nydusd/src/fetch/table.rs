@@ -18,8 +18,8 @@ use nydus_rafs::{BlobInfo, ChunkTable, FormatError};
 use nydus_registry::{Route, Urgency, input};
 
 use super::error::ReadError;
-use super::source::Source as _;
-use crate::cache::CacheDir;
+use super::transfer::FetchContext;
+use crate::cache::{CacheDir, Scope};
 
 /// A larger table file beside the bootstrap is ignored. The seek points of a gzip layer take up to 6 % of its size.
 const MAX_FILE_SIZE: u64 = 1 << 30;
@@ -39,7 +39,13 @@ pub enum Table {
 
 impl Table {
     /// Returns the table of a blob of the image at `bootstrap`, which lists the chunks `known`.
-    pub(crate) fn of(info: &BlobInfo, known: ChunkTable, bootstrap: &Path, dir: &Arc<CacheDir>, route: &Route) -> Self {
+    pub(crate) fn of(
+        info: &BlobInfo,
+        known: ChunkTable,
+        bootstrap: &Path,
+        context: &FetchContext,
+        route: &Route,
+    ) -> Self {
         let is_native = !known.all().is_empty() && !info.has(features::ZRAN) && !info.has(features::BATCH);
         let Some(location) = info.table.as_ref().filter(|_| !is_native) else { return Self::Known(known) };
         let loader = Arc::new(Loader {
@@ -47,7 +53,8 @@ impl Table {
             known,
             stored: location.with_header(),
             beside_bootstrap: bootstrap.with_file_name(BlobTable::file_name(&info.table_object())),
-            dir: dir.clone(),
+            dir: context.dir.clone(),
+            scope: context.scope(route),
             route: route.clone(),
         });
         Self::Lazy(Box::new(move || Box::pin(loader.clone().load())))
@@ -75,6 +82,7 @@ struct Loader {
     stored: Range<u64>,
     beside_bootstrap: PathBuf,
     dir: Arc<CacheDir>,
+    scope: Scope,
     route: Route,
 }
 
@@ -100,7 +108,7 @@ impl Loader {
         let table = table.map_err(|source| ReadError::TableFormat { blob: blob(), source })?;
         // The reader does not wait for the disk.
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = self.dir.save_table(&self.info.id, self.route.scope(), &stored) {
+            if let Err(error) = self.dir.save_table(&self.info.id, self.scope, &stored) {
                 tracing::warn!(blob = %self.info.id, %error, "cannot cache the chunk table; it is fetched again after a restart");
             }
         });
@@ -119,7 +127,7 @@ impl Loader {
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
         };
         let of_earlier_release = || if self.has_digests() { saved(None) } else { None };
-        saved(Some(self.route.scope())).or_else(beside_bootstrap).or_else(of_earlier_release)
+        saved(Some(self.scope)).or_else(beside_bootstrap).or_else(of_earlier_release)
     }
 
     fn has_digests(&self) -> bool {

@@ -20,7 +20,7 @@ use super::error::ReadError;
 use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Stored, is_verbatim, ranges};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Scope, Stored, is_verbatim, ranges};
 use crate::trace::{Activity, TRACE};
 
 /// Shared by the fetches of one image.
@@ -33,6 +33,14 @@ pub(crate) struct FetchContext {
     pub(crate) deadline: Duration,
     /// Stored bytes of a reader's request for adjacent chunks.
     pub(crate) max_request: u64,
+    /// Replaces the scope of the image's source.
+    pub(crate) own_scope: Option<Scope>,
+}
+
+impl FetchContext {
+    pub(super) fn scope(&self, source: &dyn Source) -> Scope {
+        self.own_scope.unwrap_or_else(|| source.scope())
+    }
 }
 
 pub(super) struct Transfer<'t> {

@@ -45,7 +45,7 @@ impl Loaded {
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
             let damaged = |error| InstanceError::Bootstrap { path: source.to_owned(), source: error };
             let known = bootstrap.chunks(index).map_err(damaged)?;
-            let table = Table::of(info, known, source, &store.context.dir, route);
+            let table = Table::of(info, known, source, &store.context, route);
             blobs.push(store.blob(info, table, route.clone())?);
         }
         Ok(Self {

@@ -65,7 +65,7 @@ impl Store {
     fn new(dir: CacheDir, runtime: Handle) -> Self {
         let Options { deadline, readahead, amplify } = Options::default();
         let (dir, queues, counters) = (Arc::new(dir), Arc::default(), Arc::default());
-        let context = FetchContext { dir, queues, runtime, counters, deadline, max_request: amplify };
+        let context = FetchContext { dir, queues, runtime, counters, deadline, max_request: amplify, own_scope: None };
         Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
     }
 
