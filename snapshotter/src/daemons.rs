@@ -128,6 +128,7 @@ struct Inner {
     /// The credentials that the registry rejected, by image.
     rejected_credentials: Mutex<HashMap<u64, Vec<ResolvedCredential>>>,
     tried_credentials: sources::TriedCredentials,
+    outlines: sources::Outlines,
     repositories: Arc<Repositories>,
     tls_probe: TlsProbe,
     erofs: erofs::ErofsMounts,
@@ -236,6 +237,7 @@ impl Daemons {
             attempts: Mutex::default(),
             rejected_credentials: Mutex::default(),
             tried_credentials: sources::TriedCredentials::default(),
+            outlines: sources::Outlines::default(),
             repositories,
             tls_probe,
             erofs: erofs::ErofsMounts::default(),
@@ -282,6 +284,7 @@ impl Daemons {
 
     /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
     pub async fn release(&self, image: u64) {
+        self.inner.outlines.forget(image);
         self.inner.sweep_erofs().await;
         if let Err(error) = self.inner.unmount(image).await {
             tracing::warn!(image, %error, "cannot unmount unused image");

@@ -155,7 +155,7 @@ pub fn parse(labels: &Labels) -> Result<Layer, LabelError> {
     Ok(Layer {
         content: content(labels),
         target: text(TARGET),
-        image: text(IMAGE_REF).or_else(|| text(STARGZ_REF)),
+        image: image(labels).cloned(),
         volatile: labels.contains_key(VOLATILE),
         id_map: id_map(labels)?,
         secret,
@@ -195,7 +195,11 @@ pub(crate) fn is_skipped(labels: &Labels) -> bool {
 
 /// Returns the image that the layer was pulled for, if the client sent a valid reference.
 pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
-    parse(labels).ok()?.image?.parse().ok()
+    image(labels)?.parse().ok()
+}
+
+fn image(labels: &Labels) -> Option<&String> {
+    [IMAGE_REF, STARGZ_REF].iter().filter_map(|key| labels.get(*key)).find(|value| !value.is_empty())
 }
 
 fn table(labels: &Labels) -> Option<Toc> {

@@ -25,7 +25,7 @@ use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Record, Repository};
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
-pub(crate) use listing::ScannedImage;
+pub(crate) use listing::{Listed, ScannedImage, Unlisted};
 use listing::{Listing, Listings};
 
 /// How long a caller waits for a scan before it uses the recorded state.

@@ -61,6 +61,11 @@ pub struct BootstrapFile {
 ///
 /// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
 pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
+    let path = locate(upper)?;
+    Ok(BootstrapFile { blobs: blobs(&path)?, path })
+}
+
+fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
     for relative in PATHS {
         let path = upper.join(relative);
         let resolved = match path.canonicalize() {
@@ -73,8 +78,7 @@ pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
         if !resolved.starts_with(top) {
             return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
         }
-        let blobs = blobs(&path)?;
-        return Ok(BootstrapFile { path, blobs });
+        return Ok(path);
     }
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
@@ -104,19 +108,55 @@ pub(crate) fn inspect(upper: &Path) -> io::Result<Holds> {
     Ok(if has_bootstrap { Holds::OnlyBootstrap } else { Holds::Neither })
 }
 
+/// What a bootstrap itself says about its blobs. Unlike annotations, that is covered by its layer's diff ID.
+#[derive(Debug, Default)]
+pub(crate) struct Outline {
+    /// The digests that its data layers can have, in hex.
+    pub(crate) layers: Vec<String>,
+    /// Whether it has data and no chunk digests, as an image of raw tars does.
+    pub(crate) is_unverified: bool,
+}
+
+impl Outline {
+    /// Reads the whole bootstrap in `upper`.
+    pub(crate) fn read(upper: &Path) -> anyhow::Result<Self> {
+        let bootstrap = open(upper)?;
+        let layers = Vec::from_iter(bootstrap.blobs().iter().map(|blob| blob.table_object().to_string()));
+        for blob in 0..u16::try_from(layers.len())? {
+            if has_digests(&bootstrap, blob)? {
+                return Ok(Self { layers, is_unverified: false });
+            }
+        }
+        Ok(Self { is_unverified: !layers.is_empty(), layers })
+    }
+}
+
 /// Returns those of `blobs` whose chunks have digests in the bootstrap in `upper`.
 pub(super) fn with_chunk_digests(upper: &Path, mut blobs: Vec<String>) -> anyhow::Result<Vec<String>> {
-    let path = find(upper)?.path;
-    let context = || format!("reading {}", path.display());
-    let bootstrap = Bootstrap::open(input::read(&path, MAX_SIZE).with_context(context)?).with_context(context)?;
+    let bootstrap = open(upper)?;
     for (index, info) in (0..=u16::MAX).zip(bootstrap.blobs()) {
-        if blobs.iter().any(|blob| blob == info.id.as_str()) {
-            let mut has_digests = false;
-            bootstrap.visit_chunks(index, |chunk| has_digests |= chunk.digest.is_some()).with_context(context)?;
-            blobs.retain(|blob| has_digests || blob != info.id.as_str());
+        if blobs.iter().any(|blob| blob == info.id.as_str()) && !has_digests(&bootstrap, index)? {
+            blobs.retain(|blob| blob != info.id.as_str());
         }
     }
     Ok(blobs)
+}
+
+fn open(upper: &Path) -> anyhow::Result<Bootstrap<Vec<u8>>> {
+    let path = locate(upper)?;
+    let context = || format!("reading {}", path.display());
+    let (file, size) = input::open(&path).with_context(context)?;
+    Bootstrap::open(nydus_rafs::bootstrap::read(file, size).with_context(context)?).with_context(context)
+}
+
+fn has_digests(bootstrap: &Bootstrap<Vec<u8>>, blob: u16) -> Result<bool, FormatError> {
+    // Version 5 has no form without them, and its chunks are found only by a walk of all files.
+    if bootstrap.version() == 5 {
+        return Ok(true);
+    }
+    let mut has_digests = false;
+    bootstrap.visit_chunks(blob, |chunk| has_digests |= chunk.digest.is_some())?;
+    Ok(has_digests)
 }
 
 /// Checks file type, size and magic number, and reads only as much as the blob table needs.

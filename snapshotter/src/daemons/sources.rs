@@ -40,6 +40,34 @@ impl TriedCredentials {
     }
 }
 
+/// The outline of each image that was used. A bootstrap does not change, and is too large to read at every start.
+#[derive(Default)]
+pub(super) struct Outlines(Mutex<HashMap<u64, Arc<bootstrap::Outline>>>);
+
+impl Outlines {
+    fn of(&self, layout: &Layout, image: u64) -> Arc<bootstrap::Outline> {
+        if let Some(known) = self.lock().get(&image) {
+            return known.clone();
+        }
+        match bootstrap::Outline::read(&layout.upper(image)) {
+            Ok(outline) => self.lock().entry(image).or_insert(Arc::new(outline)).clone(),
+            Err(error) => {
+                // Its mount fails, and names the fix.
+                tracing::debug!(image, error = format!("{error:#}"), "cannot read a bootstrap");
+                Arc::default()
+            }
+        }
+    }
+
+    pub(super) fn forget(&self, image: u64) {
+        self.lock().remove(&image);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<bootstrap::Outline>>> {
+        self.0.lock().expect("not poisoned")
+    }
+}
+
 /// Another repository of an image.
 struct RemoteSource {
     reference: Reference,
@@ -51,6 +79,11 @@ struct RemoteSource {
 impl Daemons {
     pub(crate) fn repositories(&self) -> Arc<Repositories> {
         self.inner.repositories.clone()
+    }
+
+    /// Returns the outline of the bootstrap in a snapshot. Blocks.
+    pub(crate) fn outline(&self, image: u64) -> Arc<bootstrap::Outline> {
+        self.inner.outlines.of(&self.inner.layout, image)
     }
 
     /// Returns the other sources of the image that the daemon `name` has at `mountpoint`; `None` if there is no such image.
@@ -99,7 +132,7 @@ impl Inner {
                 };
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
             }
-            for RemoteSource { reference, blobs, .. } in inner.remotes(&record)? {
+            for RemoteSource { reference, blobs, .. } in inner.trusted_remotes(&record)? {
                 let mut template = inner.template_for(&reference);
                 template::remove_credential(&mut template);
                 let (config, repository) = (template.backend_table(), name_of(&reference));
@@ -108,6 +141,19 @@ impl Inner {
             Ok(sections)
         })
         .await
+    }
+
+    /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any other can hold a
+    /// copy of the manifest and send other bytes.
+    fn trusted_remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
+        let mut remotes = self.remotes(record)?;
+        let first = self.meta.first_repository(record)?;
+        let is_trusted =
+            |remote: &RemoteSource| first.as_ref().is_some_and(|first| first.registry() == remote.reference.registry());
+        if !remotes.iter().all(is_trusted) && self.outlines.of(&self.layout, record.id).is_unverified {
+            remotes.retain(is_trusted);
+        }
+        Ok(remotes)
     }
 
     /// Returns the repositories of an image, except the one that it is mounted with.

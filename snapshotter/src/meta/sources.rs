@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
+use nydus_registry::registry::Reference;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{Meta, NAMES, Result, decode, encode};
+use super::{Meta, NAMES, Record, Result, decode, encode};
 use crate::labels::{self, Labels, PullSecret};
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
@@ -58,6 +59,14 @@ pub(crate) struct Location {
 }
 
 impl Meta {
+    /// Returns the repository that an image is mounted from; none for one that was only loaded.
+    pub(crate) fn first_repository(&self, record: &Record) -> Result<Option<Reference>> {
+        match labels::reference(&record.labels) {
+            None => Ok(self.repositories(record.id)?.first().and_then(|first| first.name.parse().ok())),
+            labelled => Ok(labelled),
+        }
+    }
+
     /// Returns the recorded repositories of a snapshot, in the order in which they were found.
     pub(crate) fn repositories(&self, id: u64) -> Result<Vec<Repository>> {
         self.db.read(|txn| match txn.open_table(REPOSITORIES)?.get(id)? {

@@ -3,7 +3,7 @@
 use nydus_rafs::Digest;
 use serde::Deserialize;
 
-use super::{ScanError, chain};
+use super::{ScanError, chain, name_of};
 use crate::containerd::{Containerd, Target};
 use crate::labels::{self, Content, Labels};
 
@@ -24,6 +24,8 @@ pub(crate) struct Description {
     /// In hex.
     pub(crate) blob: Option<String>,
     pub(crate) toc: Option<Digest>,
+    /// The repository that its annotations name. They become the snapshot's labels if the client sets none.
+    pub(crate) named_repository: Option<String>,
 }
 
 /// The fields of an index, a manifest and an image configuration that lead to the layers.
@@ -69,6 +71,7 @@ pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec
                 content: labels::content(&annotations),
                 blob: layer.digest.as_deref().and_then(labels::hex_of),
                 toc: labels::toc_digest(&annotations),
+                named_repository: labels::reference(&annotations).as_ref().map(name_of),
             });
         }
     }

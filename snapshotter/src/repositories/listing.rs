@@ -4,11 +4,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions};
 use crate::containerd::{Image, Target};
+use crate::status::{SnapshotError, full_text};
 
 /// How long a container waits for a listing that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +21,17 @@ pub(crate) struct ScannedImage {
     pub(crate) target: Target,
     pub(crate) layers: Arc<[Description]>,
 }
+
+/// Why there is no listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unlisted {
+    /// No containerd is found, as when another program uses the snapshotter.
+    Absent,
+    /// It fails, or has stopped answering.
+    Failing,
+}
+
+pub(crate) type Listed = Result<Arc<[ScannedImage]>, Unlisted>;
 
 pub(super) struct Listing {
     pub(super) records: Vec<Image>,
@@ -70,13 +83,13 @@ impl Listings {
 }
 
 impl Repositories {
-    /// Returns the images that containerd has now; `None` if it fails or stops answering.
-    pub(crate) async fn current_images(self: &Arc<Self>) -> Option<Arc<[ScannedImage]>> {
+    /// Returns the images that containerd has now.
+    pub(crate) async fn current_images(self: &Arc<Self>) -> Listed {
         let mut progress = self.listings.progress.subscribe();
         let stalled = async { while let Ok(Ok(())) = tokio::time::timeout(STALL_TIMEOUT, progress.changed()).await {} };
         tokio::select! {
             listed = self.spawn_listing(Instant::now()) => listed.expect("a listing does not panic"),
-            () = stalled => None,
+            () = stalled => Err(Unlisted::Failing),
         }
     }
 
@@ -91,12 +104,25 @@ impl Repositories {
         self.listings.known().images.clone()
     }
 
+    /// Whether an image has come from the repository of its name, and was not only tagged or loaded.
+    pub(crate) async fn was_pulled(&self, image: &ScannedImage, reference: &Reference) -> Result<bool, SnapshotError> {
+        let (namespace, digest) = image.target.content();
+        let labels = async { Ok::<_, ScanError>(self.containerd().await?.labels(namespace, digest).await?) };
+        let labels = labels.await.map_err(|error| {
+            SnapshotError::Unavailable(format!("cannot ask containerd about {}: {}", image.name, full_text(&error)))
+        })?;
+        Ok(super::was_pulled(&image.name, reference, &labels))
+    }
+
     /// The work goes on if the caller leaves.
-    fn spawn_listing(self: &Arc<Self>, since: Instant) -> JoinHandle<Option<Arc<[ScannedImage]>>> {
+    fn spawn_listing(self: &Arc<Self>, since: Instant) -> JoinHandle<Listed> {
         let this = self.clone();
         tokio::spawn(async move {
-            let listing = this.list(since).await.inspect_err(|error| this.warn_once(error)).ok()?;
-            Some(listing.images.clone())
+            match this.list(since).await.inspect_err(|error| this.warn_once(error)).as_deref().map_err(Arc::as_ref) {
+                Ok(listing) => Ok(listing.images.clone()),
+                Err(ScanError::NoSocket | ScanError::Process(_) | ScanError::Connect { .. }) => Err(Unlisted::Absent),
+                Err(ScanError::Call(_) | ScanError::Records(_)) => Err(Unlisted::Failing),
+            }
         })
     }
 
@@ -163,7 +189,7 @@ mod tests {
         let repositories = repositories(&dir);
         let _scan = repositories.last_scan.lock().await;
         let mut lister = repositories.listings.lister.lock().await;
-        assert!(repositories.current_images().await.is_none(), "the listing stalls");
+        assert_eq!(repositories.current_images().await.err(), Some(Unlisted::Failing));
 
         let slow_listing = async {
             for _ in 0..10 {
@@ -175,14 +201,14 @@ mod tests {
             drop(lister);
         };
         let (images, ()) = tokio::join!(repositories.current_images(), slow_listing);
-        assert!(images.is_some());
+        assert!(images.is_ok());
     }
 
     #[tokio::test]
     async fn known_images_wait_only_after_change() {
         let dir = tempfile::tempdir().expect("a directory");
         let repositories = repositories(&dir);
-        assert!(repositories.list(Instant::now()).await.is_err(), "there is no containerd");
+        assert_eq!(repositories.current_images().await.err(), Some(Unlisted::Absent));
         assert!(repositories.known_images().now_or_never().is_some());
         repositories.listings.outdate();
         assert!(repositories.known_images().now_or_never().is_none());

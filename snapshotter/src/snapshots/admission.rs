@@ -9,12 +9,12 @@
 //! | eStargz | its blob and table of contents | it is checked against its diff ID |
 //! | the top of a detected image | the repository or index in which the Nydus image was found | the same |
 //! | Nydus data without a bootstrap above, or an unpacked layer whose files belie its kind | annotations | it is refused: no diff ID covers annotations |
-//! | a Nydus bootstrap, which hides all below it | its annotation | the same, but only for an image that is already known |
+//! | a Nydus bootstrap, which hides all below it | its annotation, unless it names a layer below as its blob | the same |
+//! | a bootstrap without chunk digests | the registry of the first pull | it is refused |
 //!
 //! The others need no look at any image: indexes have computed their diff IDs.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use nydus_registry::registry::Reference;
 use nydus_registry::text;
@@ -24,7 +24,7 @@ use super::{Inner, Result, Snapshots};
 use crate::daemons::bootstrap::{self, Holds};
 use crate::labels::{self, Content};
 use crate::meta::Record;
-use crate::repositories::{Description, ScannedImage, chain_id, name_of};
+use crate::repositories::{Description, Listed, ScannedImage, Unlisted, chain, chain_id, name_of};
 use crate::status::SnapshotError;
 
 /// Images in one part of a message.
@@ -44,8 +44,14 @@ enum Basis {
     Annotations,
     /// A container would see the tar's own files, or fail to mount. So only an image that is known to differ refuses it.
     Tar,
-    /// The top of every Nydus image, whose start must not depend on containerd's API.
-    Bootstrap,
+    /// The top of a Nydus image.
+    Bootstrap {
+        /// Whether it names a layer below as its blob. Then the chain ID shows that the author made a Nydus image, and no annotation can
+        /// dispute that.
+        is_evident: bool,
+        /// Whether only its registry vouches for the data.
+        is_unverified: bool,
+    },
     Estargz {
         parent: Option<String>,
     },
@@ -79,29 +85,51 @@ impl Snapshots {
         let namespace = namespace_of(key);
         let images = match &layers[..] {
             [] => return Ok(()),
-            [(layer @ Unproved { basis: Basis::Bootstrap, .. }, _)] => {
-                Some(self.images_for_bootstrap(layer, namespace).await)
+            [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false }, .. }, _)] => {
+                self.images_for_bootstrap(layer).await
             }
             _ => self.inner.daemons.repositories().current_images().await,
         };
         let mut outcome = Ok(());
         for (layer, verdict) in layers {
-            let parties = layer.parties(images.as_deref().unwrap_or_default());
+            let listed = images.as_deref().unwrap_or_default();
+            let parties = layer.parties(listed);
+            if let Some(repository) = layer.forged_repository(listed) {
+                let fault =
+                    format!("names {repository} as its repository by an annotation, and was not pulled from there:");
+                return Err(SnapshotError::Image(layer.refusal(&parties, &fault)));
+            }
+            if let Basis::Bootstrap { is_evident, is_unverified } = layer.basis {
+                if (is_unverified || !is_evident) && matches!(images, Err(Unlisted::Failing)) {
+                    return Err(SnapshotError::Unavailable(format!(
+                        "containerd does not list the images that share the layer {} of {}: try again",
+                        layer.chain_id,
+                        pulled_for(&layer.record)
+                    )));
+                }
+                if is_unverified {
+                    self.require_one_registry(&layer, listed, namespace).await?;
+                }
+            }
             let verdict = match (verdict, parties.doubt(namespace), &layer.basis) {
                 (Some(verdict), ..) => verdict,
-                (None, None, _) | (None, Some(Doubt::Unconfirmed), Basis::Tar | Basis::Bootstrap) => continue,
+                (None, None, _) | (None, Some(Doubt::Unconfirmed), Basis::Tar | Basis::Bootstrap { .. }) => continue,
                 (None, Some(Doubt::Unconfirmed), Basis::Annotations) => {
                     let fault =
                         "has Nydus annotations that no image confirms: check containerd.address; if that is right,";
                     return Err(SnapshotError::Image(layer.refusal(&parties, fault)));
                 }
-                (None, Some(Doubt::Contradicted(others)), Basis::Annotations | Basis::Tar | Basis::Bootstrap) => {
+                (
+                    None,
+                    Some(Doubt::Contradicted(others)),
+                    Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. },
+                ) => {
                     return Err(SnapshotError::Image(layer.contradiction(&parties, &others)));
                 }
                 (None, Some(doubt), Basis::Estargz { .. } | Basis::Detected(_)) => {
                     let why = match doubt {
                         Doubt::Contradicted(others) => format!("it is described otherwise by {others}"),
-                        Doubt::Unconfirmed if images.is_some() => "no image of the namespace has it".to_owned(),
+                        Doubt::Unconfirmed if images.is_ok() => "no image of the namespace has it".to_owned(),
                         Doubt::Unconfirmed => "containerd does not list its images".to_owned(),
                     };
                     // The check may need the repository of a pull that has just ended.
@@ -125,15 +153,45 @@ impl Snapshots {
         outcome
     }
 
-    /// Asks containerd only if a known image would refuse the layer, because that may have been removed since.
-    async fn images_for_bootstrap(&self, layer: &Unproved, namespace: Option<&str>) -> Arc<[ScannedImage]> {
+    /// The start of an ordinary Nydus image must not depend on containerd's API. So that is asked only if a known image would refuse the
+    /// layer, because the image may have been removed since.
+    async fn images_for_bootstrap(&self, layer: &Unproved) -> Listed {
         let repositories = self.inner.daemons.repositories();
         let known = repositories.known_images().await;
-        let doubt = layer.parties(&known).doubt(namespace);
-        match doubt {
-            Some(Doubt::Contradicted(_)) => repositories.current_images().await.unwrap_or(known),
-            Some(Doubt::Unconfirmed) | None => known,
+        match layer.forged_repository(&known) {
+            Some(_) => repositories.current_images().await.or(Ok(known)),
+            None => Ok(known),
         }
+    }
+
+    /// Fails if an image of `namespace` would get unverified data from a registry other than its own.
+    async fn require_one_registry(
+        &self,
+        layer: &Unproved,
+        images: &[ScannedImage],
+        namespace: Option<&str>,
+    ) -> Result<()> {
+        let repositories = self.inner.daemons.repositories();
+        // An image without labels has its repository from the scan.
+        repositories.refresh().await;
+        let record = layer.record.clone();
+        let Some(first) = self.blocking(move |inner| inner.meta.first_repository(&record)).await? else {
+            return Ok(());
+        };
+        for (image, _) in layer.holders(images) {
+            let Ok(reference) = image.name.parse::<Reference>() else { continue };
+            let counts = namespace.is_none_or(|namespace| namespace == image.target.namespace);
+            if counts && reference.registry() != first.registry() && repositories.was_pulled(image, &reference).await? {
+                let fault = format!(
+                    "has no chunk digests, so nothing shows that {} sends the bytes of {}; convert the image with nydusify, \
+                     or use it from one registry:",
+                    first.registry(),
+                    image.name
+                );
+                return Err(SnapshotError::Image(layer.refusal(&layer.parties(images), &fault)));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
@@ -183,7 +241,11 @@ impl Inner {
                         (Content::Bootstrap, Holds::Neither) | (Content::Files, Holds::OnlyBootstrap) => {
                             Some(Basis::Tar)
                         }
-                        (Content::Bootstrap, Holds::OnlyBootstrap) => Some(Basis::Bootstrap),
+                        (Content::Bootstrap, Holds::OnlyBootstrap) => {
+                            let outline = self.daemons.outline(record.id);
+                            let is_evident = has_any_layer(&chain_ids[at + 1..], &outline.layers);
+                            Some(Basis::Bootstrap { is_evident, is_unverified: outline.is_unverified })
+                        }
                         _ => None,
                     }
                 }
@@ -204,15 +266,27 @@ impl Inner {
 }
 
 impl Unproved {
+    fn holders<'i>(&self, images: &'i [ScannedImage]) -> Vec<(&'i ScannedImage, &'i Description)> {
+        let layers = images.iter().flat_map(|image| image.layers.iter().map(move |layer| (image, layer)));
+        layers.filter(|(_, layer)| layer.chain_id == self.chain_id).collect()
+    }
+
     fn parties<'i>(&self, images: &'i [ScannedImage]) -> Parties<'i> {
         let mut parties = Parties::default();
-        for image in images {
-            for layer in image.layers.iter().filter(|layer| layer.chain_id == self.chain_id) {
-                let side = if self.agrees(image, layer) { &mut parties.agreeing } else { &mut parties.differing };
-                side.insert(name(image));
-            }
+        for (image, layer) in self.holders(images) {
+            let side = if self.agrees(image, layer) { &mut parties.agreeing } else { &mut parties.differing };
+            side.insert(name(image));
         }
         parties
+    }
+
+    /// Returns the snapshot's repository if an annotation has chosen it: the image would read there with the node's credential.
+    fn forged_repository(&self, images: &[ScannedImage]) -> Option<String> {
+        let own = name_of(&labels::reference(&self.record.labels)?);
+        let holders = self.holders(images);
+        let is_annotated = holders.iter().any(|(_, layer)| layer.named_repository.as_ref() == Some(&own));
+        let is_from_there = |image: &ScannedImage| image.name.parse().is_ok_and(|image| name_of(&image) == own);
+        (is_annotated && !holders.iter().any(|(image, _)| is_from_there(image))).then_some(own)
     }
 
     /// Whether a pull of `image` would have given the snapshot the same files. Annotations may have set the snapshot's labels, but it
@@ -220,7 +294,8 @@ impl Unproved {
     fn agrees(&self, image: &ScannedImage, layer: &Description) -> bool {
         let own = &self.record.labels;
         match &self.basis {
-            Basis::Annotations | Basis::Tar | Basis::Bootstrap => layer.content == labels::content(own),
+            Basis::Bootstrap { is_evident: true, .. } => true,
+            Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. } => layer.content == labels::content(own),
             Basis::Estargz { parent } => {
                 layer.content == Content::Files
                     && layer.parent == *parent
@@ -256,6 +331,17 @@ impl Unproved {
             removal(&[&parties.agreeing, &parties.differing])
         )
     }
+}
+
+/// Whether one of `digests` is the diff ID of a layer with one of `chain_ids`, which begin with the topmost. A data layer is not
+/// compressed as a whole, so its digest is its diff ID.
+fn has_any_layer(chain_ids: &[String], digests: &[String]) -> bool {
+    (0..chain_ids.len()).rev().any(|at| {
+        digests.iter().any(|digest| {
+            let ids = chain_ids.get(at + 1).cloned().into_iter().chain([format!("sha256:{digest}")]);
+            chain(ids.collect()).last() == Some(&chain_ids[at])
+        })
+    })
 }
 
 /// containerd's keys are `NAMESPACE/NUMBER/NAME`.

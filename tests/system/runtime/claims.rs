@@ -1,12 +1,15 @@
 //! An image that names another's diff ID or blob neither changes nor reads that image's files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
+use containerd_snapshots::api::snapshots::v1::{ListSnapshotsRequest, PrepareSnapshotRequest};
+use nix::sys::signal::{Signal, kill};
 use nydus_backend::registry::Client;
 use nydus_rafs::Algorithm;
+use nydus_test_support::stores::bucket::Bucket;
 use nydus_tests::image::rawtar::{file, tar};
 use nydus_tests::image::{self, Layer, estargz};
 use nydus_tests::needs::{CONTAINERD, met};
@@ -87,10 +90,14 @@ impl Fixture {
     async fn add_nydus_image(&self, repository: &str, source: &str) -> Result<()> {
         let manifest = self.client.manifest(repository, "1").await?;
         self.nydusify("convert", source, repository, "--merge-platform")?;
+        self.replace_in_index(repository, 0, &manifest.bytes).await
+    }
+
+    async fn replace_in_index(&self, repository: &str, position: usize, manifest: &[u8]) -> Result<()> {
         let merged = self.client.manifest(repository, "1").await?;
         let mut index: Value = serde_json::from_slice(&merged.bytes)?;
-        index["manifests"][0]["digest"] = json!(manifest.digest);
-        index["manifests"][0]["size"] = json!(manifest.bytes.len());
+        index["manifests"][position]["digest"] = json!(digest(manifest));
+        index["manifests"][position]["size"] = json!(manifest.len());
         self.client.put_manifest(repository, "1", &merged.media_type, index.to_string().into()).await?;
         Ok(())
     }
@@ -129,6 +136,29 @@ impl Fixture {
         self.node.snapshotter.crash()?;
         self.node.restart_snapshotter()?;
         self.node.containerd.restart()
+    }
+
+    /// Changes what the registry sends for a blob.
+    fn replace_blob(&self, registry: &str, blob: &[u8], bytes: &[u8]) -> Result<()> {
+        let hex = Algorithm::Sha256.digest(blob).to_string();
+        let blobs = self.scratch.path().join(registry).join("data/docker/registry/v2/blobs/sha256");
+        Ok(fs::write(blobs.join(&hex[..2]).join(&hex).join("data"), bytes)?)
+    }
+
+    /// Starts the registry `other` with the image `copy`, and has containerd fetch that into `namespace`.
+    async fn fetch_from_other_registry(&self, namespace: &str, layers: &[Layer]) -> Result<Registry> {
+        let other = Registry::start(&self.scratch.dir("other")?)?;
+        image::push(&image::client(&other.host)?, "copy", "1", layers, json!({})).await?;
+        self.ctr(namespace, &["content", "fetch", "--plain-http", &format!("{}/copy:1", other.host)])?;
+        Ok(other)
+    }
+
+    /// Returns the data layer and the bootstrap layer of an image whose raw tar has `text` in the file `data`.
+    fn raw_image(&self, text: &str) -> Result<[Layer; 2]> {
+        let blob = tar(&[file("data", text)]);
+        let bootstrap = self.bootstrap_of(&blob)?;
+        let raw = Layer { diff_id: Algorithm::Sha256.digest(&blob), gzip: blob, annotations: [].into() };
+        Ok([annotated(&raw, DATA, "true"), annotated(&bootstrap, BOOTSTRAP, "true")])
     }
 
     /// Returns a bootstrap layer without annotations that describes the raw tar `blob`.
@@ -304,14 +334,14 @@ async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-source", &[])? else { return Ok(()) };
     let layers = [lazy("data", "right")?];
     fixture.deploy("bad", &layers).await?;
-    let hex = Algorithm::Sha256.digest(&layers[0].gzip).to_string();
-    let blobs = fixture.scratch.path().join("registry/data/docker/registry/v2/blobs/sha256");
-    fs::write(blobs.join(&hex[..2]).join(&hex).join("data"), vec![0; layers[0].gzip.len()])?;
+    fixture.replace_blob("registry", &layers[0].gzip, &vec![0; layers[0].gzip.len()])?;
     ensure!(fixture.read(&layers).is_err());
 
-    let other = Registry::start(&fixture.scratch.dir("other")?)?;
-    image::push(&image::client(&other.host)?, "good", "1", &layers, json!({})).await?;
-    fixture.ctr(CRI, &["content", "fetch", "--plain-http", &format!("{}/good:1", other.host)])?;
+    let _other = fixture.fetch_from_other_registry(CRI, &layers).await?;
+    ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 0);
+
+    // The check too moves on to the other repository.
+    fixture.deploy("recompressed", &[recompressed(&layers[0])?]).await?;
     ensure!(fixture.read(&layers)? == "right");
     Ok(())
 }
@@ -407,19 +437,130 @@ async fn detected_image_serves_other_repositories_only_after_check() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_id_opens_nothing_to_image_without_digests() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-blob", &[])? else { return Ok(()) };
-    let blob = tar(&[file("data", "secret")]);
-    let bootstrap = annotated(&fixture.bootstrap_of(&blob)?, BOOTSTRAP, "true");
-    let raw = Layer { diff_id: Algorithm::Sha256.digest(&blob), gzip: blob, annotations: [].into() };
-    let private = [annotated(&raw, DATA, "true"), bootstrap.clone()];
+    let private = fixture.raw_image("secret")?;
     fixture.deploy("private", &private).await?;
     ensure!(fixture.read(&private)? == "secret");
     // The blob is in nydusd's cache, and now in containerd's content store too.
     fixture.ctr(CRI, &["content", "fetch", "--plain-http", &fixture.name("private")])?;
 
-    let other = [bootstrap];
+    let other = [private[1].clone()];
     fixture.deploy("other", &other).await?;
     let error = fixture.read(&other).err().context("it has read the blob of another repository")?;
     let errno = error.downcast_ref().and_then(std::io::Error::raw_os_error);
     ensure!(errno == Some(nix::libc::EIO), "{error:#}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn annotation_chooses_no_repository() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-repository", &[])? else { return Ok(()) };
+    let private = fixture.raw_image("secret")?;
+    fixture.push("private", &private).await?;
+    for (liar, key) in [("cri", "cri.image-ref"), ("stargz", "remote/stargz.reference")] {
+        let key = format!("containerd.io/snapshot/{key}");
+        let layers = [plain("base", liar)?, annotated(&private[1], &key, &fixture.name("private"))];
+        fixture.push(liar, &layers).await?;
+        fixture.pull(liar).await?;
+        ensure!(fixture.read(&layers).is_err(), "CRI's labels replace the annotation");
+
+        // A client without labels of its own passes the annotations on.
+        let top = chain_id(&layers);
+        let forged = format!("containerd.io/snapshot/cri.image-ref={}", fixture.name("private"));
+        fixture.ctr(CRI, &["snapshots", "--snapshotter", "nydus", "label", &top, &forged])?;
+        fixture.ensure_refused(CRI, &layers, liar, "as its repository by an annotation")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_without_annotations_blocks_no_nydus_image() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-stripped", &[])? else { return Ok(()) };
+    let layers = fixture.raw_image("right")?;
+    fixture.deploy("app", &layers).await?;
+    fixture.deploy("stripped", &layers.clone().map(|layer| Layer { annotations: [].into(), ..layer })).await?;
+    ensure!(fixture.read(&layers)? == "right");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bootstrap_on_foreign_layers_waits_for_containerd() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-frozen", &[])? else { return Ok(()) };
+    let [_, bootstrap] = fixture.raw_image("wrong")?;
+    fixture.deploy("liar", &[plain("data", "right")?, bootstrap]).await?;
+    fixture.push("source", &[plain("data", "ordinary")?]).await?;
+    fixture.nydusify("convert", "source", "ordinary", "--oci")?;
+    fixture.pull("ordinary").await?;
+
+    let mut snapshotter = stack::snapshots(&fixture.node.dir.join("snap.sock"));
+    let listed = snapshotter.list(ListSnapshotsRequest::default()).await?.into_inner().message().await?;
+    let mut codes = BTreeMap::new();
+    kill(fixture.node.containerd.process.pid(), Signal::SIGSTOP)?;
+    for info in listed.context("no snapshots")?.info.into_iter().filter(|info| info.labels.contains_key(BOOTSTRAP)) {
+        let image = info.labels["containerd.io/snapshot/cri.image-ref"].clone();
+        let request = PrepareSnapshotRequest { key: image.clone(), parent: info.name, ..Default::default() };
+        codes.insert(image, snapshotter.prepare(request).await.err().map(|status| status.code()));
+    }
+    kill(fixture.node.containerd.process.pid(), Signal::SIGCONT)?;
+    let expected = [(fixture.name("liar"), Some(tonic::Code::Unavailable)), (fixture.name("ordinary"), None)];
+    ensure!(codes == expected.into(), "{codes:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_tar_serves_no_image_of_other_registry() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-raw-first", &[])? else { return Ok(()) };
+    let layers = fixture.raw_image("right")?;
+    fixture.deploy("first", &layers).await?;
+    fixture.replace_blob("registry", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
+    fixture.deploy("promoted", &layers).await?;
+    fixture.ctr(CRI, &["images", "tag", &fixture.name("first"), "tagged.invalid/app:1"])?;
+    ensure!(fixture.read(&layers)? == "wrong", "an image trusts its own registry");
+    let _other = fixture.fetch_from_other_registry(CRI, &layers).await?;
+    fixture.ensure_refused(CRI, &layers, "first", "has no chunk digests")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_tar_is_read_from_no_other_registry() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-raw-later", &[])? else { return Ok(()) };
+    let layers = fixture.raw_image("right")?;
+    fixture.deploy("app", &layers).await?;
+    let _other = fixture.fetch_from_other_registry("other", &layers).await?;
+    fixture.replace_blob("other", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
+    let url = format!("http://{}/v2/app/blobs/{}", fixture.registry.host, digest(&layers[0].gzip));
+    run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
+    ensure!(fixture.read(&layers).is_err_and(|error| error.is::<std::io::Error>()));
+    fixture.deploy("promoted", &layers).await?;
+    ensure!(fixture.read(&layers)? == "right");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bucket_shares_no_raw_tar_of_a_repository() -> Result<()> {
+    let Some(mut fixture) = Fixture::new("claim-raw-bucket", &[])? else { return Ok(()) };
+    let bucket = Bucket::start("s3")?;
+    fs::write(fixture.node.dir.join("nydusd-config.json"), super::stores::template("s3", bucket.config()).to_string())?;
+    let config = fixture.node.dir.join("snapshotter.toml");
+    fs::write(&config, format!("{}\n[remote]\nskip_ssl_verify = true\n", fs::read_to_string(&config)?))?;
+    fixture.restart()?;
+    let private = fixture.raw_image("secret")?;
+    fixture.deploy("private", &private).await?;
+    ensure!(fixture.read(&private)? == "secret");
+    fixture.deploy("other", &private[1..]).await?;
+    ensure!(fixture.read(&private[1..]).is_err_and(|error| error.is::<std::io::Error>()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_image_is_not_served_from_raw_tar() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-raw-detect", &["enable_index_detect"])? else { return Ok(()) };
+    let layers = [plain("data", "right")?];
+    fixture.push("app", &fixture.raw_image("unverified")?).await?;
+    let raw = fixture.client.manifest("app", "1").await?;
+    fixture.push("app", &layers).await?;
+    fixture.nydusify("convert", "app", "app", "--merge-platform")?;
+    fixture.replace_in_index("app", 1, &raw.bytes).await?;
+    fixture.pull("app").await?;
+    ensure!(fixture.read(&layers)? == "right");
+    ensure!(fixture.node.snapshotter.log().contains("its Nydus image has no chunk digests"));
     Ok(())
 }

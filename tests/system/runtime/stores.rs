@@ -52,7 +52,7 @@ impl Fixture {
     }
 }
 
-fn template(kind: &str, table: Value) -> Value {
+pub(super) fn template(kind: &str, table: Value) -> Value {
     json!({"device": {"backend": {"type": kind, "config": table}, "cache": {"type": "blobcache", "config": {"keep_free": "0%"}}}})
 }
 

@@ -16,6 +16,7 @@ use crate::daemons::bootstrap;
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
+use crate::repositories::name_of;
 use crate::status::SnapshotError;
 
 const CHECKED: &str = "checked.json";
@@ -66,19 +67,50 @@ impl PlainImages {
         let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
         let image = record.labels.get(labels::IMAGE_REF).cloned();
         tracing::info!(chain_id, image, why, "checking a skipped layer against its diff ID");
+        let first = labels::reference(&record.labels).as_ref().map(name_of);
         let own = self.clone();
-        let mut layers = Vec::new();
-        for (snapshot, blob) in blocking(move || blobs_of(&own.meta, &own.layout, record)).await? {
-            let (route, size) = self.locate(&snapshot, &blob).await?;
-            layers.push((route, blob, size));
+        let blobs = blocking(move || blobs_of(&own.meta, &own.layout, record)).await?;
+        let mut compared = self.compare_from(None, &blobs, id, &chain_id).await;
+        // A repository that sends other bytes must not block the images of the others.
+        let meta = self.meta.clone();
+        let mut others = blocking(move || Ok(meta.repositories(id)?)).await?;
+        others.retain(|other| Some(&other.name) != first.as_ref());
+        for repository in others {
+            let Err(error) = &compared else { break };
+            tracing::info!(
+                chain_id,
+                error = text::report(&**error),
+                next = repository.name,
+                "trying another repository"
+            );
+            compared = self.compare_from(Some(&repository.into_labels()), &blobs, id, &chain_id).await.or(compared);
         }
-        let blobs = Vec::from_iter(layers.iter().map(|(route, blob, size)| (route, &**blob, *size, Urgency::Demand)));
-        let difference = self.compare(&blobs, &chain_id, &self.layout.upper(id).join(bootstrap::PATH)).await?;
+        let difference = compared?;
         let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
         let path = Verdict::path(&self.layout, id);
         let json = serde_json::to_vec(&verdict)?;
         blocking(move || private::write(&path, json).with_context(|| format!("writing {}", path.display()))).await?;
         Ok(verdict)
+    }
+
+    /// Returns the first difference between `blobs` and the snapshot `id`. They are read from `repository`, or else each from its own.
+    async fn compare_from(
+        &self,
+        repository: Option<&labels::Labels>,
+        blobs: &[(Record, String)],
+        id: u64,
+        chain_id: &str,
+    ) -> Result<Option<String>> {
+        let mut layers = Vec::new();
+        for (snapshot, blob) in blobs {
+            let (route, size) = match repository {
+                Some(repository) => self.open_blob(repository, None, blob).await?,
+                None => self.locate(snapshot, blob).await?,
+            };
+            layers.push((route, blob.as_str(), size));
+        }
+        let blobs = Vec::from_iter(layers.iter().map(|(route, blob, size)| (route, *blob, *size, Urgency::Demand)));
+        self.compare(&blobs, chain_id, &self.layout.upper(id).join(bootstrap::PATH)).await
     }
 
     /// Returns the route and size of a blob in the first of a snapshot's repositories that has it.

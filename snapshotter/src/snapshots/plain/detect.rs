@@ -53,7 +53,12 @@ impl PlainImages {
             tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, layer.size, &staged.image())).await;
         extracted.context("its bootstrap has not arrived in time")??;
         let directory = staged.path().to_owned();
-        let blobs = blocking(move || Ok(bootstrap::find(&directory)?.blobs)).await?;
+        let blobs = blocking(move || {
+            // containerd would verify the plain layers.
+            ensure!(!bootstrap::Outline::read(&directory)?.is_unverified, "its Nydus image has no chunk digests");
+            Ok(bootstrap::find(&directory)?.blobs)
+        })
+        .await?;
         check_readable(&route, blobs.context("its bootstrap cannot be parsed")?).await?;
         staged.sync().await.map(Some)
     }
