@@ -55,8 +55,8 @@ impl Mirror {
     async fn find_at(&self, route: &str, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
         let (asked, limit) = (Layers { layers, is_urgent }, if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT });
         match tokio::time::timeout(limit, self.post(route, &asked)).await {
-            Ok(found) => found.context("asking the mirror for indexes (see mirror.data_dir)"),
-            Err(_) => bail!("the lookup of indexes has timed out after {limit:?}; the node is busy"),
+            Ok(found) => found.context("asking the mirror for layer indexes (see mirror.data_dir)"),
+            Err(_) => bail!("the lookup of layer indexes has timed out after {limit:?}; the node is busy"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Names the containers of an image that the mirror has made from a peer's false sums. The mirror knows no containers.
+//! Names the containers of an image that the mirror has made from a peer's false checksums. The mirror knows no containers.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -30,12 +30,12 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
             tracing::error!(
                 image,
                 ?containers,
-                "this image was made from a peer's false sums; stop its containers, and remove it"
+                "this image was made from a peer's false checksums; stop its containers, and remove it"
             );
             let Some((kubeconfig, node)) = &events else { continue };
             let (count, named) = (containers.len(), &containers[..containers.len().min(MAX_NAMED)]);
             let message = format!(
-                "{image} was made from a peer's false sums; remove it, and stop its {count} containers: {}",
+                "{image} was made from a peer's false checksums; remove it, and stop its {count} containers: {}",
                 named.join(", ")
             );
             if let Err(error) = events::create(kubeconfig, node, "ImageRefuted", &message).await {

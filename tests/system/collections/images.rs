@@ -159,7 +159,7 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     stack.cri().await?.pull(&format!("{}/hf/hub/o/m@{lie}", trusting.host)).await?;
     let volume = trusting.volume(&stack, "victim")?;
     trusting
-        .until(|_| stack.log().lines().any(|line| line.contains("false sums") && line.contains("victim")))
+        .until(|_| stack.log().lines().any(|line| line.contains("false checksums") && line.contains("victim")))
         .with_context(|| stack.log())?;
     trusting.refuses(&["cache", "ls"], "victim")?;
     ensure!(trusting.metric("nydus_p2p_swarm_quarantines_total") == 1, "{}", trusting.mirror.log());

@@ -86,7 +86,7 @@ pub(crate) struct Convert {
     /// Do not check the certificate of the chunk dictionary's registry; plain HTTP is tried as well
     #[arg(long, env = "CHUNK_DICT_INSECURE")]
     chunk_dict_insecure: bool,
-    /// Make an index of the original images and the converted ones
+    /// Make an image index of the original images and the converted ones
     #[arg(long, env = "MERGE_PLATFORM", alias = "multi-platform")]
     merge_platform: bool,
     /// Name the source manifest as the subject of the converted one, so that it can be found from there

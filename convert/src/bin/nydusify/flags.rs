@@ -24,10 +24,10 @@ pub(crate) struct Insecure {
 /// Platform selection for commands that handle several platforms.
 #[derive(Debug, Args)]
 pub(crate) struct Platforms {
-    /// Select these platforms of an index, for example linux/amd64,linux/arm64 [default: this machine's]
+    /// Select these platforms of an image index, for example linux/amd64,linux/arm64 [default: this machine's]
     #[arg(long, value_delimiter = ',', conflicts_with = "all_platforms")]
     platform: Vec<Platform>,
-    /// Select all platforms of an index
+    /// Select all platforms of an image index
     #[arg(long)]
     all_platforms: bool,
 }
@@ -41,7 +41,7 @@ impl Platforms {
 /// Platform selection for commands that handle one platform.
 #[derive(Debug, Args)]
 pub(crate) struct OnePlatform {
-    /// Select this platform of an index [default: this machine's]
+    /// Select this platform of an image index [default: this machine's]
     #[arg(long)]
     platform: Vec<Platform>,
 }

@@ -29,7 +29,7 @@ The snapshotter, its daemons and the mirror are found through their configuratio
 mirror only if it is named.
 
 IMAGE is a name (nginx, nginx:1.27, registry.example/app:1), a digest of an image or blob or its first 6 digits or more, or an ID from \
-`cache ls`. It may also be the URL of a model, a package, a file or a put, or the end of one that `cache ls` shows.
+`cache ls`. It may also be the URL of a model, a package, a file or an upload, or the end of one that `cache ls` shows.
 
 Exit status: 0 on success; 1 if a daemon failed, data was corrupt or could not be checked, or data could not be freed; 2 for invalid \
 arguments.";
@@ -47,7 +47,7 @@ enum Command {
     /// Show both caches by image, model, package and file, and their limits
     #[command(visible_alias = "list", after_help = AFTER_HELP)]
     Ls,
-    /// Fetch all of it into the mirror's cache, and never evict it
+    /// Fetch a whole image, model or file into the mirror's cache, and never evict it
     #[command(after_help = AFTER_HELP)]
     Pin {
         image: String,
@@ -57,10 +57,10 @@ enum Command {
         #[command(flatten)]
         login: Login,
     },
-    /// Let it be evicted again
+    /// Remove a pin, so that the data can be evicted again
     #[command(after_help = AFTER_HELP)]
     Unpin { image: String },
-    /// Unpin and evict it; a put is removed from all nodes
+    /// Unpin and evict an image, a model or a file; an upload is removed from all nodes
     #[command(after_help = AFTER_HELP)]
     Rm { image: String },
     /// Compare cached data with its digests, and drop what is corrupt

@@ -59,14 +59,14 @@ enum Command {
     /// Download a file or a directory through the cluster
     #[command(after_help = mirror::URLS)]
     Get(get::Options),
-    /// Offer a file or a directory to the cluster, and print its name
+    /// Upload a file or a directory to the cluster, and print its name
     Put(put::Options),
     /// Bring an image, a model or a file onto the nodes of the cluster
     #[command(after_help = preheat::AFTER_HELP)]
     Preheat(preheat::Options),
     /// Watch the cluster's health, traffic and contents, and this node's images
     Top(top::Options),
-    /// Print the image name and digest of a model, an artifact or a put
+    /// Print the image name and digest of a model, an artifact or an upload
     #[command(after_help = mirror::URLS)]
     Image(image::Options),
     /// List the files of an image's startup profile, for `nydusify optimize --prefetch-files`

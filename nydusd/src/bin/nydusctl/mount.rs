@@ -19,7 +19,7 @@ nydusctl mount [OPTIONS] <URL> <DIR>
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// A model, an artifact, a put, or the name of a Nydus image
+    /// A model, an artifact, an upload, or the name of a Nydus image
     #[arg(requires = "dir", value_parser = url_of, conflicts_with_all = ["source", "mountpoint", "kind"])]
     url: Option<String>,
     /// Where its files appear

@@ -30,16 +30,16 @@ Exit status: 0 if all wanted nodes hold all of it; else 1. Repeat the command to
 pub(super) struct Options {
     #[arg(value_name = "IMAGE|URL", value_parser = mirror::url_of)]
     url: String,
-    /// How many nodes are to hold it; this one is the first
+    /// Number of nodes to preheat, including this one
     #[arg(long, value_name = "N|all", default_value = "all", value_parser = nodes)]
     nodes: Nodes,
     /// Only nodes of this zone
     #[arg(long)]
     zone: Option<String>,
-    /// Of a multi-platform image, such as linux/arm64 [default: this node's]
+    /// Platform to take from a multi-platform image, such as linux/arm64 [default: this node's]
     #[arg(long)]
     platform: Option<String>,
-    /// Index a plain image for lazy starts [default: if the snapshotter has enable_cluster_index]
+    /// Build the layer indexes of an unconverted image, for lazy starts [default: if the snapshotter has enable_cluster_index]
     #[arg(long)]
     index: bool,
     #[command(flatten)]

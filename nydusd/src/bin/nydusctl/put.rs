@@ -89,7 +89,7 @@ fn walk(
 ) -> anyhow::Result<()> {
     let (unreadable, shown) = (|| format!("could not read {}", path.display()), path.display());
     let metadata = path.metadata().with_context(unreadable)?;
-    ensure!(found.len() < MAX_FILES, "there are more than {MAX_FILES} files; put an archive of them");
+    ensure!(found.len() < MAX_FILES, "there are more than {MAX_FILES} files; upload an archive of them");
     if metadata.is_file() {
         let file =
             File { path: name, size: metadata.len(), executable: metadata.mode() & 0o100 != 0, ..File::default() };
@@ -135,7 +135,7 @@ async fn attempt(
         async |(sha256, offset, (path, size))| {
             let ((file, now), size, sent) =
                 (input::open(path).with_context(|| format!("could not read {}", path.display()))?, *size, sent.clone());
-            ensure!(now == size, "{} has changed meanwhile; put it when it is complete", path.display());
+            ensure!(now == size, "{} has changed meanwhile; upload it when it is complete", path.display());
             let parts = futures::stream::iter((offset..size).step_by(PART as usize)).map(move |at| {
                 let mut part = vec![0; PART.min(size - at) as usize];
                 sent.fetch_add(part.len() as u64, Ordering::Relaxed);

@@ -157,7 +157,7 @@ fn peers(peers: &[Peer]) -> String {
 }
 
 fn blobs(blobs: &[Blob]) -> String {
-    let mut out = format!("{:<71} {:>12} {:>12} PROVED", "DIGEST", "STORED", "SIZE");
+    let mut out = format!("{:<71} {:>12} {:>12} VERIFIED", "DIGEST", "STORED", "SIZE");
     for blob in blobs {
         let (stored, size) = (megabytes(blob.stored_bytes), megabytes(blob.size));
         let _ = write!(out, "\n{:<71} {stored:>12} {size:>12} {}", blob.digest, if blob.proved { "yes" } else { "no" });

@@ -76,7 +76,7 @@ impl PlainImages {
             command.arg(format!("{digest}:{diff_id}:{}", index_in(directory, digest).display()));
         }
         let merged = tokio::time::timeout(MERGE_TIMEOUT, run(&mut command, &[])).await;
-        merged.context("merging its indexes takes too long")?.map(drop)
+        merged.context("merging its layer indexes takes too long")?.map(drop)
     }
 
     /// Writes the files of a bootstrap layer into `output`.

@@ -47,8 +47,8 @@ impl PlainImages {
             let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
             let fetched = tokio::time::timeout(limit, try_join_all(fetches)).await;
             fetched
-                .with_context(|| format!("its indexes have not arrived within {limit:?}"))?
-                .context("fetching an index")?;
+                .with_context(|| format!("its layer indexes have not arrived within {limit:?}"))?
+                .context("fetching a layer index")?;
             self.merge(&layers, staged.path(), &staged.image()).await
         };
         let blobs = claims.keys().copied().cloned().collect();

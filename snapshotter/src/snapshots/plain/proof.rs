@@ -84,7 +84,10 @@ impl PlainImages {
 
     pub(super) async fn keep_proving(self: Arc<Self>) {
         if let Err(error) = self.find_unproved().await {
-            tracing::warn!(error = text::report(&*error), "cannot list the images whose index is to be checked");
+            tracing::warn!(
+                error = text::report(&*error),
+                "cannot list the images whose layer indexes are to be checked"
+            );
         }
         let after = self.tools.template.extensions().complete_after.map(|seconds| Duration::from_secs(seconds.into()));
         loop {
@@ -158,7 +161,7 @@ impl PlainImages {
                 tracing::warn!(
                     layer = layer.digest,
                     error = text::report(&*error),
-                    "cannot hand an index to the mirror"
+                    "cannot hand a layer index to the mirror"
                 );
             }
             if !built.is_equal {

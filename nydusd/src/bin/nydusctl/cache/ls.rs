@@ -57,7 +57,7 @@ pub(super) fn kept(item: &Item, now: u64) -> String {
     if words.is_empty() { "-".into() } else { words.join(", ") }
 }
 
-/// Names the containers of the images that were made from a peer's false sums.
+/// Names the containers of the images that were made from a peer's false checksums.
 fn refuted(survey: &Survey) -> Option<String> {
     let images =
         survey.images.iter().filter(|image| survey.items.iter().any(|item| !item.refuted.is_disjoint(&image.blobs)));
@@ -65,7 +65,7 @@ fn refuted(survey: &Survey) -> Option<String> {
     let images: Vec<String> = images.map(describe).collect();
     (!images.is_empty()).then(|| {
         format!(
-            "a peer has signed false sums; stop the containers of these images, and remove the images: {}",
+            "a peer has signed false checksums; stop the containers of these images, and remove the images: {}",
             images.join("; ")
         )
     })

@@ -111,14 +111,14 @@ fn format(
     let (why, fix) = if layers.iter().any(|layer| has(layer, NYDUS_BOOTSTRAP)) {
         return Some("Nydus");
     } else if hides_nydus && detects {
-        return Some("by the Nydus image in its index");
+        return Some("by the Nydus image in its image index");
     } else if indexes
         && layers.first().is_some_and(|layer| layer.media_type.ends_with("gzip") && !has(layer, TOC_DIGEST))
     {
         return Some("once a node of the cluster has indexed it, unless it is small");
     } else if hides_nydus {
         (
-            "containerd takes the original from an index that has both",
+            "containerd takes the original from an image index that has both",
             "set experimental.enable_index_detect, or convert it without --merge-platform, to a tag of its own",
         )
     } else if !layers.iter().any(|layer| has(layer, TOC_DIGEST)) {
