@@ -12,7 +12,7 @@
 //! * `CHART`: the SVG file that `six` draws, such as `docs/starts.svg`.
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
-//! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
+//! Nothing here asserts a time; the output is the source of docs/reference/performance.md.
 #![expect(clippy::print_stdout, reason = "prints results")]
 
 mod bulk;

@@ -1,4 +1,4 @@
-//! `shoal-swarm`: runs a scenario, or prints the tables of docs/SIMULATOR.md.
+//! `shoal-swarm`: runs a scenario, or prints the tables of docs/dev/simulator.md.
 #![expect(clippy::print_stdout, reason = "prints results")]
 
 use std::path::{Path, PathBuf};

@@ -1,23 +1,23 @@
-//! Keeps `promises.txt`, the index from the guarantees of SEMANTICS.md to their tests, true.
+//! Keeps `promises.txt`, the index from the guarantees of docs/reference/guarantees.md to their tests, true.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-fn read(path: &str) -> Result<String> {
+pub(crate) fn read(path: &str) -> Result<String> {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).context(path.to_owned())
 }
 
 #[test]
 fn index_covers_guarantees_with_existing_tests() -> Result<()> {
-    let (semantics, index) = (read("SEMANTICS.md")?, read("tests/promises.txt")?);
+    let (semantics, index) = (read("docs/reference/guarantees.md")?, read("tests/promises.txt")?);
     let guarantees: BTreeSet<_> =
         semantics.lines().filter_map(|line| Some(line.strip_prefix("- **")?.split_once('.')?.0)).collect();
     let mut tested = BTreeSet::new();
     for line in index.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
-        ensure!(words.len() >= 3 && guarantees.contains(words[0]), "incomplete, or not in SEMANTICS.md: {line}");
+        ensure!(words.len() >= 3 && guarantees.contains(words[0]), "incomplete, or no such guarantee: {line}");
         if matches!(words[1], "untested:" | "bench:") {
             continue;
         }
@@ -42,8 +42,8 @@ fn index_covers_guarantees_with_existing_tests() -> Result<()> {
 
 #[test]
 fn security_checks_name_existing_tests() -> Result<()> {
-    let page = read("docs/SECURITY.md")?;
-    let (_, checks) = page.split_once("## The audit").context("no checks")?;
+    let page = read("docs/dev/audit.md")?;
+    let (_, checks) = page.split_once("## Checks").context("no checks")?;
     let is_test =
         |word: &&str| word.contains('_') && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let names: BTreeSet<&str> = checks.split('`').skip(1).step_by(2).filter(is_test).collect();
@@ -53,6 +53,6 @@ fn security_checks_name_existing_tests() -> Result<()> {
     let functions = nydus_tests::process::run(&mut grep)?;
     let functions: BTreeSet<&str> = functions.lines().collect();
     let missing: Vec<_> = names.difference(&functions).collect();
-    ensure!(names.len() > 19 && missing.is_empty(), "docs/SECURITY.md names {missing:?}");
+    ensure!(names.len() > 19 && missing.is_empty(), "docs/dev/audit.md names {missing:?}");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Reads files and the output of helper programs into memory, with a file type check and a size limit.
 //!
-//! `docs/LIMITS.md` lists which input has which limit. An input above its limit fails with [`io::ErrorKind::FileTooLarge`].
+//! `docs/reference/limits.md` lists which input has which limit. An input above its limit fails with [`io::ErrorKind::FileTooLarge`].
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read, Write as _};

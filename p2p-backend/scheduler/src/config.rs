@@ -1,4 +1,4 @@
-//! The scheduler's settings. Timeouts are lower bounds, which `timing` lengthens. docs/P2P-PROTOCOL.md gives the reasons for the defaults.
+//! The scheduler's settings. Timeouts are lower bounds, which `timing` lengthens. docs/dev/protocol.md gives the reasons for the defaults.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The grid that all nodes agree on: pieces of 1 MiB of an object as stored, groups of four of them.
 //!
 //! A group is the unit of home assignment and of piece requests. Smaller groups spread the start of a mass pull better,
-//! larger ones need fewer registry requests; four balances both (docs/P2P-PROTOCOL.md).
+//! larger ones need fewer registry requests; four balances both (docs/dev/protocol.md).
 
 use std::fmt;
 use std::ops::Range;

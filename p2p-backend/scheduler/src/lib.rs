@@ -16,7 +16,7 @@
 //! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
 //!
 //! Components keep their collections private. Rules that involve several of them are in `scheduler`, by the event that triggers them.
-//! docs/P2P-PROTOCOL.md gives the reason for each rule.
+//! docs/dev/protocol.md gives the reason for each rule.
 #![forbid(unsafe_code)]
 
 mod access;

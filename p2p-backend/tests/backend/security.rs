@@ -1,4 +1,4 @@
-//! Checks of docs/SECURITY.md that no feature's tests cover.
+//! Checks of docs/operate/security.md that no feature's tests cover.
 
 use std::os::unix::fs::PermissionsExt as _;
 

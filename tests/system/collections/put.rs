@@ -136,7 +136,7 @@ fn manual_uses_api() -> Result<()> {
     }
     let (mut site, weights) = (Site::new("put-api")?, Content::noise(1, 3 * MIB));
     let [one, _two] = site.cluster(["", ""])?;
-    let manual = include_str!("../../../docs/FILES.md");
+    let manual = include_str!("../../../docs/reference/apis.md");
     let script = manual.split("```sh").nth(1).and_then(|rest| rest.split("```").next()).context("a script")?;
     std::fs::write(one.dir.join("weights.bin"), weights.bytes())?;
     let said =

@@ -1,4 +1,4 @@
-//! The settings that weaken a protection of docs/SECURITY.md, or that have no effect.
+//! The settings that weaken a protection of docs/operate/security.md, or that have no effect.
 
 use super::source::Kind;
 use super::{ANY_REGISTRY, Config, ExtraConfig};
