@@ -5,6 +5,7 @@ mod cluster;
 mod collections;
 mod convert;
 mod faults;
+mod manual;
 mod monitoring;
 mod package;
 mod plain;
