@@ -108,6 +108,8 @@ spec:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
             - {name: key, mountPath: /etc/shoal-key, readOnly: true}
             - {name: run, mountPath: /run/shoal, readOnly: true}
+            # Where `kubectl exec … nydusctl` looks for the configuration.
+            - {name: run, mountPath: /etc/nydus, readOnly: true}
             - {name: cache, mountPath: {{ $directory }}}
             {{- range $index, $source := .Values.sources }}{{ if .lend }}
             - {name: account-{{ $index }}, mountPath: /etc/shoal-accounts/{{ $index }}, readOnly: true}
