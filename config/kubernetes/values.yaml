@@ -1,6 +1,6 @@
-# docs/KUBERNETES.md explains these values.
+# docs/reference/chart.md explains these values.
 
-# Required: what `make image` has pushed. It must be a plain image, not a converted one.
+# Required: what `make image` has pushed. It must be an unconverted image.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -15,10 +15,10 @@ registries: []
 #    ca: |                                 # PEM, if the nodes' systems do not trust it
 #    skipVerify: false
 publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
-# true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/P2P.md first.
+# true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/reference/mirror.md first.
 anyRegistry: false
 
-# Hubs, indexes and file servers that pods reach through the mirror of their node. See docs/MODELS.md.
+# Model hubs, package indexes and file servers that pods reach through the mirror of their node. See docs/guides/models.md.
 sources: []
 #  - name: hub
 #    kind: huggingface                     # or pypi, files
@@ -36,7 +36,7 @@ trustPeerSums: false
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.
 lazyPlainImages: false
 
-# Images, models and files to fetch before pods need them. See docs/OPERATIONS.md.
+# Images, models and files to fetch before pods need them. See docs/guides/preheat.md.
 preheat:
   # Each node fetches these when it joins the cluster.
   everyNode: []
@@ -66,7 +66,7 @@ containerd:
   socket: ""
 
 snapshotter:
-  # false: only the mirror runs, and containerd pulls plain images through it.
+  # false: only the mirror runs, and containerd pulls unconverted images through it.
   enabled: true
   # Make the snapshotter kubelet's image endpoint, so that it learns pull secrets and reports true sizes.
   kubeletEndpoint: true

@@ -23,6 +23,6 @@ install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
 install -m 600 config/nydusd-config.json "$stage/etc/config.json"
 # Minimal systems drop share/doc, and the setup needs the samples.
 install -D -m 644 -t "$stage/share/shoal" config/*.{toml,json}
-for page in ./*.md LICENSE docs/* config/*.* systemd/README.md; do
+for page in ./*.md LICENSE $(find docs -type f) config/*.* config/kubernetes/{alerts.yaml,dashboard.json} systemd/README.md; do
   install -D -m 644 "$page" "$stage/share/doc/shoal/$page"
 done
