@@ -3,7 +3,6 @@
 nodes=(n1 n2 n3)
 registry=10.88.0.1:5000
 private=10.88.0.1:5001
-manual=$repository/docs/KUBERNETES.md
 
 lab() { "$repository/tests/k8s/lab.sh" "$@"; }
 kubectl() { lab kubectl "$@"; }
@@ -35,21 +34,26 @@ diagnose() {
 
 # The manual
 
-# Prints the `sh` blocks, each line after the block's heading and number.
-blocks() {
+# Prints the `sh` blocks, each line after the block's page, heading and number.
+blocks() (
+  cd "$repository/docs"
   awk '/^```/ { inside = $0 == "```sh"; fenced = !fenced; if (inside) number++; next }
-    inside { print heading " " number "\t" $0 }
-    !fenced && /^#/ { heading = $0; sub(/^#+ /, "", heading); number = 0 }' "$manual"
-}
-# page HEADING NUMBER: runs a block as written, but for the lab's registries.
+    inside { print FILENAME " " heading " " number "\t" $0 }
+    !fenced && /^#/ { heading = $0; sub(/^#+ /, "", heading); number = 0 }' {start,guides,operate,reference}/*.md
+)
+# page PAGE HEADING NUMBER: runs a block as written, but for the lab's registries.
 page() {
   local script
-  script=$(blocks | sed -n "s/^$1 $2\t//p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
-  [ -n "$script" ] || fail "the manual has no block $2 below $1"
-  echo "$1 $2" >>"$K8S_STATE/blocks"
+  script=$(blocks | sed -n "s|^$1.md $2 $3\t||p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
+  [ -n "$script" ] || fail "$1.md has no block $3 below $2"
+  echo "$1.md $2 $3" >>"$K8S_STATE/blocks"
   eval "$script"
 }
-all_blocks_ran() { ! blocks | cut -f1 | uniq | grep -vxFf "$K8S_STATE/blocks" | sed 's/^/no scene runs this block: /' | grep .; }
+# tests/system/package runs the blocks that need no Kubernetes.
+all_blocks_ran() {
+  ! blocks | grep -E $'\t.*(kubectl|helm|shoal-node pod) ' | cut -f1 | uniq | grep -vxFf "$K8S_STATE/blocks" |
+    sed 's/^/no scene runs this block: /' | grep .
+}
 # The manual's `make image`, with the programs under test instead of a release build.
 make() {
   same image "$1"
@@ -153,6 +157,6 @@ prepare() (
   for name in containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node; do
     strip "$SHOAL_PROGRAMS/$name" -o "../programs/$name"
   done
-  page Install 1
+  page start/kubernetes Install 1
   node_files >"$K8S_STATE/prepared"
 )

@@ -11,17 +11,19 @@ scene_install() {
   await says 'ErrImagePull|BackOff|Error' kubectl get pod early
   before=$(containers_of old)
 
-  page Install 2
-  page Install 3
+  page start/kubernetes Install 2
+  page start/kubernetes Install 3
   same "$before" "$(containers_of old)"
   on_all '! systemctl is-active --quiet nydus-p2p'
   once n2 "$registry/old:1"
   started early; intact early; kubectl delete pod early
 
   app app:1 16
-  page 'Run a lazy image' 1
+  page start/kubernetes 'Run a lazy image' 1
   [ "$(egress app)" -lt $((8 << 20)) ] || fail "the image was not loaded lazily: $(egress app) bytes"
-  page 'Run a lazy image' 2
+  page start/kubernetes 'Check that it works' 1
+  await says 'peers [0-9.]+ [KM]iB' page start/kubernetes 'Check that it works' 2
+  NODE=n2 page operate/troubleshooting 'On Kubernetes' 1 >/dev/null
   intact deployment/app; kubectl delete deployment app
 }
 
@@ -41,8 +43,21 @@ scene_rollout() {
 
 scene_private() {
   installed; lazy private 4 "$private"
-  PASSWORD=secret page 'Private images' 1
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
   once n1 "$private/private:1-nydus" 'imagePullSecrets: [{name: pull}]'
+  says "Nodes share images of.*$private" page guides/private-registries 'On Kubernetes' 2
+  rolled_out; await is_one_cluster
+  once n2 "$private/private:1-nydus" 'imagePullSecrets: [{name: pull}]'
+  [ "$(metric n2 served_bytes_total)" -ge $((4 << 20)) ]
+}
+
+scene_convert() {
+  installed; app job:1 1
+  nydusify copy --source "$registry/job:1" --target "$private/job:1"
+  cp "$K8S_STATE/ca.crt" ca.crt
+  APP=$private/job page guides/convert 'Convert in a Kubernetes Job' 1
+  nydusify check --source "$private/job:1" --target "$private/job:1-nydus"
+  kubectl delete job/convert secret/convert
 }
 
 mirror_state() { on_all 'cd /var/lib/shoal-mirror/data; head -c 32 identity | md5sum; md5sum blobs/id'; }
@@ -70,10 +85,10 @@ scene_upgrade() {
   GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" next dist "$registry/shoal:2"
   state() { containers_of reader; pids containerd kubelet; mirror_state; kubectl -n shoal get secret shoal-mirror -o jsonpath='{.data}'; }
   before=$(state)
-  page Upgrade 1; rolled_out
+  page guides/upgrade 'On Kubernetes' 1; rolled_out
   await runs_commit feedfacefeedface
   same "$before" "$(state)"
-  page Upgrade 2; rolled_out
+  page guides/upgrade 'On Kubernetes' 2; rolled_out
   await runs_commit "$commit"
   intact deployment/reader
   same "$before" "$(state)"
@@ -130,7 +145,7 @@ scene_broken() {
     sed -i "1a imports = [\"/etc/containerd/conf.d/*.toml\"]" /etc/containerd/config.toml'
   state() { on n3 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; pidof containerd'; }
   before=$(state)
-  page Install 2
+  page start/kubernetes Install 2
   await says 'failed on the node' installer_log n3
   says 'broken.toml|toml:' installer_log n3
   same "$before" "$(state)"
@@ -147,7 +162,7 @@ scene_values() {
   kubectl label --overwrite node n1 topology.kubernetes.io/zone=east
   kubectl taint --overwrite node n1 shoal.example.com/starting:NoSchedule other=kept:PreferNoSchedule
   cp "$K8S_STATE/ca.crt" ca.crt
-  page Values 1
+  page reference/chart Example 1
   rolled_out; await is_one_cluster
   same other "$(kubectl get node n1 -o jsonpath='{.spec.taints[*].key}')"
   kubectl taint node n1 other-
@@ -155,7 +170,7 @@ scene_values() {
   says '50.0 GiB' on n1 'nydusctl cache ls'
 
   kubectl -n shoal delete secret shoal-key --ignore-not-found
-  page 'The cluster key' 1
+  page reference/kubernetes 'The cluster key' 1
   chart --set mirror.existingSecret=shoal-key,cache.directory=/mnt/fast,metrics.enabled=true
   lab exec cp curl -fsS -o /dev/null http://10.88.0.11:4002/metrics
   lab exec cp curl -fsS -o /dev/null http://10.88.0.11:9110/v1/metrics
@@ -169,15 +184,15 @@ scene_values() {
 scene_rotation() {
   chart --set snapshotter.watchSecrets=true,snapshotter.events=true,metrics.enabled=true
   lazy rotated 16 "$private"
-  PASSWORD=secret page 'Private images' 1
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
   pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
   trap 'set_password secret' EXIT
   set_password changed
   not intact rotated
-  await says rotated page 'Failed reads' 1
+  await says rotated page reference/kubernetes 'Failed reads' 1
   says 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
-  PASSWORD=changed page 'Private images' 1
+  PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
   await intact rotated
   kubectl delete pod rotated
 }
@@ -227,13 +242,15 @@ scene_uninstall() {
   before=$(containers_of reader,plain)
   # As one that CRI has failed to load.
   on n3 "ctr -n k8s.io containers create --snapshotter nydus --label io.cri-containerd.kind=container $registry/plain:1 orphan sh"
-  page Uninstall 1
+  says reader:1-nydus page guides/remove 'Find the pods with lazy images' 1
+  says 'reader-.*reader:1-nydus' page guides/remove 'Find the pods with lazy images' 2
+  page guides/remove Uninstall 1
   await says 'such as those of the pod [a-z]+/' on n3 'journalctl -u shoal-retire'
   intact deployment/reader
   once n1 "$registry/plain:1"
   same "$before" "$(containers_of reader,plain)"
   kubectl delete deployment reader
-  page Uninstall 2
+  page guides/remove Uninstall 2
   await is_clean
   on n3 'ctr -n k8s.io containers delete orphan'
   kubectl rollout status --timeout=300s deployment/plain
@@ -313,7 +330,7 @@ scene_node_down() {
 # The registries stand in for file servers: their blobs have ETags.
 scene_sources() {
   local name=files$RANDOM layer size number
-  installed; says HF_ENDPOINT=http://shoal-sources.shoal.svc/hf/hub page 'Models and packages' 1
+  installed; says HF_ENDPOINT=http://shoal-sources.shoal.svc/hf/hub page reference/kubernetes 'Models and packages' 1
   app $name:1 16; nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
   read -r layer size < <(manifest $name 1 | python3 -c 'import json, sys; print(*map(json.load(sys.stdin)["layers"][-1].get, ["digest", "size"]))')
   kubectl -n shoal create secret generic $name --from-literal password=secret
@@ -389,7 +406,12 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
 # An unchanged Deployment of an unconverted image.
 scene_plain() {
   local name=plain$RANDOM pod
-  chart --set lazyPlainImages=true
+  chart
+  page guides/unconverted 'Share them' 1; rolled_out
+  on_all 'grep -rq 127.0.0.1:4001 /etc/containerd/certs.d'
+  # Without that value, which the next one implies.
+  chart
+  page guides/unconverted 'Start them lazily' 1; rolled_out; await is_one_cluster
   # A base of its own: the nodes may have discarded that of other scenes.
   app $name:0 64; rm -rf base; cp -a "$K8S_STATE/images/busybox" base; echo $name >base/name
   lab push $name:1 base layer
@@ -424,7 +446,7 @@ scene_preheat() {
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)
-  page 'Only the mirror' 1
+  page reference/kubernetes 'Only the mirror' 1
   rolled_out; await is_one_cluster
   app $name:1 32; deploy shared "$registry/$name:1" "$idle"
   echo "the registry sent $(egress $name) bytes of a plain image of 32 MiB and busybox"
@@ -470,7 +492,7 @@ scene_reinstall() {
   rolled_out
   await not says ' n3 ' kubectl -n shoal get pods -o wide
   shoal-node() { on n3 "shoal-node $*"; }
-  page Uninstall 3
+  page guides/remove 'Special cases' 1
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set state=absent >/dev/null
   kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node
   helm uninstall shoal -n shoal --no-hooks

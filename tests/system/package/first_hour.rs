@@ -18,14 +18,14 @@ const NYDUSD: &str = "cat $ROOT/logs/shared/nydusd.log";
 async fn messages_match_snapshot() -> Result<()> {
     let Some(testbed) = Testbed::boot(2).await? else { return Ok(()) };
     let (node, peer) = (&testbed.nodes[0], &testbed.nodes[1]);
-    let (install, p2p) = (Page::read("INSTALL.md")?, Page::read("P2P.md")?);
+    let (install, p2p) = (Page::read("start/host.md")?, Page::read("guides/cluster.md")?);
     let mut seen = Transcript { node, text: String::new() };
 
     seen.section("start");
     node.sh(&format!("mkdir -p {ROOT}/cache; mount -t tmpfs -o size=64m cache {ROOT}/cache"))?;
     deliver(Format::Deb, Release::Current, &testbed.nodes)?;
     for node in &testbed.nodes {
-        node.sh(install.block("Install the Debian package", 0)?)?;
+        node.sh(install.block("Install the package", 0)?)?;
     }
     node.sh(install.block("Configure containerd", 0)?)?;
     seen.logged(SNAPSHOTTER, "address=")?;

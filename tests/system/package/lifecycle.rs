@@ -24,11 +24,12 @@ async fn tarball_upgrades_live_and_purges_cleanly() -> Result<()> {
 
 async fn lifecycle(format: Format) -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
-    let (node, page) = (&testbed.nodes[0], Page::read("INSTALL.md")?);
+    let (node, page) = (&testbed.nodes[0], Page::read("reference/node.md")?);
+    let start = Page::read("start/host.md")?;
     let (prefix, install, remove, purge) = match format {
         Format::Deb => (
             "/usr",
-            page.block("Install the Debian package", 0)?,
+            start.block("Install the package", 0)?,
             "apt-get remove -y shoal",
             page.block("Remove only the package", 0)?,
         ),
@@ -102,7 +103,7 @@ async fn lifecycle(format: Format) -> Result<()> {
         app.remove().await?;
     }
 
-    node.sh(page.block("Remove", 0)?)?;
+    node.sh(Page::read("guides/remove.md")?.block("On a host", 0)?)?;
     ensure_stopped(node)?;
     let after = node.sh(TRACES)?;
     ensure!(after == before, "left behind: {after}");

@@ -12,52 +12,62 @@ use super::testbed::{APP, App, ROOT, Testbed, await_cluster, convert};
 #[ignore = "builds packages and boots three machines: make test-all"]
 async fn manual_commands_work() -> Result<()> {
     let Some(testbed) = Testbed::boot(3).await? else { return Ok(()) };
-    let (nodes, page) = (&testbed.nodes[..], Page::read("INSTALL.md")?);
+    let (nodes, page) = (&testbed.nodes[..], Page::read("reference/node.md")?);
+    let (start, upgrade) = (Page::read("start/host.md")?, Page::read("guides/upgrade.md")?);
+    let remove = Page::read("guides/remove.md")?;
     let first = &nodes[0];
     deliver(Format::Deb, Release::Current, &nodes[..2])?;
     deliver(Format::Tarball, Release::Current, &nodes[2..])?;
     for node in &nodes[..2] {
-        node.sh(page.block("Install the Debian package", 0)?)?;
-        node.sh(page.block("Configure containerd", 0)?)?;
+        node.sh(start.block("Install the package", 0)?)?;
+        node.sh(start.block("Configure containerd", 0)?)?;
     }
     nodes[2].sh(page.block("Install the tarball", 0)?)?;
-    nodes[2].sh(page.block("Configure containerd", 0)?)?;
-    on_all(nodes, page.block("Check the node", 0)?)?;
-    first.sh(page.block("Kubernetes", 0)?)?;
+    on_all(nodes, "cd $(dirname $(command -v nydusd))/../share/doc/shoal; test -s docs/reference/commands/nydusd.md")?;
+    nodes[2].sh(start.block("Configure containerd", 0)?)?;
+    on_all(nodes, start.block("Configure containerd", 1)?)?;
+    first.sh(page.block("Kubernetes without the chart", 0)?)?;
     first.sh("printf '[Service]\\nExecStart=/bin/true\\n' > /etc/systemd/system/k3s.service")?;
-    first.sh(page.block("Kubernetes", 1)?)?;
+    first.sh(page.block("k3s, RKE2 and MicroK8s", 0)?)?;
 
+    first.sh(start.block("Convert an image", 0)?)?;
     conversion(first).await?;
-    first.sh(page.block("Check the node", 1)?)?;
-    nerdctl(first)?;
+    nerdctl(first, start.block("Run it", 0)?)?;
+    prints(first, start.block("Check that it works", 0)?, "app:1-nydus loads lazily (Nydus)")?;
     cluster(nodes).await?;
 
     let app = App::start(first, 1).await?;
+    prints(first, upgrade.block("Find out which release you have", 0)?, "Git Commit:")?;
     deliver(Format::Deb, Release::Next, &nodes[..1])?;
-    first.sh(page.block("Install the Debian package", 0)?)?;
-    let logged = first.until(page.block("Upgrade", 0)?)?;
+    first.sh(start.block("Install the package", 0)?)?;
+    let logged = first.until(upgrade.block("On a host", 0)?)?;
     ensure!(logged.contains("nydusd upgraded"), "{logged}");
-    first.sh(page.block("Upgrade", 1)?)?;
+    first.sh(upgrade.block("Replace only nydusd", 0)?)?;
     await_cluster(&nodes[..2])?;
     app.read_cold().await?;
     app.remove().await?;
+    disk_space(first)?;
     troubleshooting(first)?;
 
-    on_all(nodes, page.block("Remove", 0)?)?;
+    on_all(nodes, remove.block("On a host", 0)?)?;
     on_all(nodes, "test ! -e /etc/nydus; ! command -v nydusd")?;
     let (cri, plain) = (first.cri().await?, format!("{APP}:1"));
     cri.pull(&plain).await?;
     ensure!(cri.run("plain", &plain, &["/bin/true"]).await?.code == 0, "containerd is broken without Shoal");
+    upgrade.ensure_used_except(&[])?;
+    remove.ensure_used_except(&[])?;
     // The first two need a release build and the network; `lifecycle` runs the third.
-    page.ensure_used_except(&["Build the packages", "Install with Cargo", "Remove only the package"])
+    start.ensure_used_except(&["Build the package"])?;
+    page.ensure_used_except(&["Install with Cargo", "Remove only the package"])
 }
 
 async fn conversion(node: &Machine) -> Result<()> {
-    let page = Page::read("CONVERT.md")?;
-    let script =
-        |heading, index| anyhow::Ok([page.block("Converting images", 0)?, page.block(heading, index)?].concat());
-    node.sh(&script("Convert", 0)?)?;
-    for heading in ["Build cache", "Back to a plain image", "Object stores"] {
+    let (guide, page) = (Page::read("guides/convert.md")?, Page::read("reference/conversion.md")?);
+    let task = |heading| anyhow::Ok([guide.block("Convert images", 0)?, guide.block(heading, 0)?].concat());
+    let script = |heading, index| anyhow::Ok([page.block("Conversion", 0)?, page.block(heading, index)?].concat());
+    prints(node, &task("Convert")?, "pushed image verified")?;
+    node.sh(&task("Convert only what changed")?)?;
+    for heading in ["Back to an ordinary image", "Object stores"] {
         node.sh(&script(heading, 0)?)?;
     }
     node.sh(&format!("nydusify check --source {APP}:1 --target {APP}:1-plain"))?;
@@ -74,7 +84,7 @@ async fn conversion(node: &Machine) -> Result<()> {
     let app = App::start(node, 1).await?;
     // nydusd saves the profile once the start has stopped reading.
     node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock profile | grep /bin/"))?;
-    node.sh(&script("Speed up the first start", 0)?)?;
+    node.sh(&task("Speed up the first start")?)?;
     let container = format!("CONTAINER=$(ctr -n k8s.io containers ls -q 'image=={APP}:1-nydus')");
     node.sh(&format!("{container}\n{}", script("Commit a container", 0)?))?;
     app.remove().await?;
@@ -84,16 +94,22 @@ async fn conversion(node: &Machine) -> Result<()> {
     node.sh(&script("Share chunks between images", 0)?)?;
     node.sh("mkdir rootfs; echo content > rootfs/file")?;
     node.sh(&script("Build from a directory", 0)?)?;
+    std::fs::write(node.path("/srv/mount.sh"), script("Mount the result", 0)?)?;
+    node.sh("systemd-run --unit app-fs --same-dir bash mount.sh")?;
+    node.until("grep content app-fs/file")?;
+    node.sh("umount app-fs")?;
     node.sh(&script("Local files: nydus-image", 0)?)?;
     ensure!(node.sh("test -s image.disk; tar -xOf rootfs.tar")? == "content\n");
+    guide.ensure_used_except(&[])?;
     // That needs a newer containerd than Debian 12's 1.6.
     page.ensure_used_except(&["Run an archive"])
 }
 
 /// Debian 12 has no nerdctl, so this runs only where it is installed.
-fn nerdctl(node: &Machine) -> Result<()> {
+fn nerdctl(node: &Machine, script: &str) -> Result<()> {
     if let Some(nerdctl) = program("nerdctl") {
         std::fs::copy(nerdctl, node.path("/usr/local/bin/nerdctl"))?;
+        prints(node, script, "hello")?;
         let output =
             node.sh(&format!("nerdctl --snapshotter nydus run --rm --net host {APP}:1-nydus cat /data/text"))?;
         ensure!(output.contains("some text"), "{output}");
@@ -104,7 +120,7 @@ fn nerdctl(node: &Machine) -> Result<()> {
 }
 
 async fn cluster(nodes: &[Machine]) -> Result<()> {
-    let (page, first) = (Page::read("P2P.md")?, &nodes[0]);
+    let (page, first) = (Page::read("guides/cluster.md")?, &nodes[0]);
     on_all(nodes, page.block("Registries", 0)?)?;
     first.sh(page.block("Registries", 1)?)?;
     first.until("curl -fsS 127.0.0.1:4003/healthy")?;
@@ -157,21 +173,34 @@ async fn share(nodes: &[Machine], tag: u8) -> Result<()> {
     Ok(())
 }
 
+fn disk_space(node: &Machine) -> Result<()> {
+    let page = Page::read("guides/disk-space.md")?;
+    prints(node, page.block("See what takes the space", 0)?, "KEEP FREE")?;
+    prints(node, page.block("Free space now", 0)?, "nydusd: freed")?;
+    page.ensure_used_except(&[])
+}
+
 fn troubleshooting(node: &Machine) -> Result<()> {
-    let page = Page::read("TROUBLESHOOTING.md")?;
+    let page = Page::read("operate/troubleshooting.md")?;
     for (heading, expected) in [
         ("Logs", "image mounted"),
+        ("A container gets I/O errors", "a mirror refuses this repository"),
         ("A start is slow", "reads waited"),
-        ("The mirror is bypassed", "127.0.0.1:4001"),
-        ("Disk space", "/var/lib/nydus-p2p"),
+        ("Nodes do not share", "127.0.0.1:4001"),
+        ("The disk is filling up", "/var/lib/nydus-p2p"),
     ] {
-        let output = node.sh(&format!("ROOT={ROOT}\n{}", page.block(heading, 0)?))?;
-        ensure!(output.contains(expected), "{heading}: {output}");
+        prints(node, &format!("ROOT={ROOT}\n{}", page.block(heading, 0)?), expected)?;
     }
     node.sh(&format!("ROOT={ROOT}\n{}", page.block("nydusd keeps running after the snapshotter stops", 0)?))?;
     node.until("! pgrep -ax 'nydusd|nydus-holder'")?;
     node.sh("systemctl start nydus-snapshotter.socket nydus-snapshotter")?;
     page.ensure_used_except(&[])
+}
+
+fn prints(node: &Machine, script: &str, expected: &str) -> Result<()> {
+    let output = node.sh(script)?;
+    ensure!(output.contains(expected), "`{expected}` is missing from the output of\n{script}\n{output}");
+    Ok(())
 }
 
 fn on_all(nodes: &[Machine], script: &str) -> Result<()> {

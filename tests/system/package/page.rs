@@ -20,10 +20,12 @@ impl Page {
         while let Some(line) = lines.next() {
             if line.starts_with('#') {
                 heading = line.trim_start_matches(['#', ' ']);
-            } else if let Some(indent) = line.strip_suffix("```sh") {
+            } else if let Some((indent, language)) = line.split_once("```") {
                 let body = lines.by_ref().take_while(|line| line.trim() != "```");
                 let script = body.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect();
-                blocks.push(Block { heading: heading.to_owned(), script, used: Cell::new(false) });
+                if language == "sh" {
+                    blocks.push(Block { heading: heading.to_owned(), script, used: Cell::new(false) });
+                }
             }
         }
         Ok(Self(blocks))
@@ -37,11 +39,12 @@ impl Page {
         Ok(&block.script)
     }
 
-    /// Fails if a block below any other heading was never requested.
+    /// Fails if a block below any other heading was never requested. `tests/k8s` does the same for those that need Kubernetes.
     pub(super) fn ensure_used_except(&self, headings: &[&str]) -> Result<()> {
         for Block { heading, script, used } in &self.0 {
+            let needs_kubernetes = ["kubectl ", "helm ", "shoal-node pod "].iter().any(|word| script.contains(word));
             ensure!(
-                used.get() || headings.contains(&heading.as_str()),
+                used.get() || needs_kubernetes || headings.contains(&heading.as_str()),
                 "no test runs this block of `{heading}`:\n{script}"
             );
         }

@@ -104,7 +104,7 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
                 .env("APP", format!("{host}/{repository}")),
         )
     };
-    let manual = include_str!("../../../../docs/CONVERT.md");
+    let manual = include_str!("../../../../docs/reference/conversion.md");
     let section = manual.split("\n## ").find(|section| section.starts_with("Builders")).context("no such section")?;
     let blocks = section.split("```console\n").skip(1).filter_map(|rest| rest.split("```").next());
     let blocks: Vec<String> = blocks.map(|block| block.replace("$ ", "")).collect();
