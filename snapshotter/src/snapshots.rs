@@ -39,8 +39,7 @@ use filter::{Filters, Subject as FilterSubject};
 use lower::Use;
 use mounts::{Chain, Mount, Overlay, Subject};
 use plain::PlainImages;
-use plan::Plan;
-use skipping::Skipped;
+use plan::{Skip, Steps};
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
@@ -88,7 +87,6 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (plain, helper, walks, removal_lock, sync_remove) = Default::default();
         let inner = Inner {
             meta,
             layout,
@@ -97,11 +95,11 @@ impl Snapshots {
             daemons,
             cache,
             indexer,
-            plain,
-            helper,
-            walks,
-            removal_lock,
-            sync_remove,
+            plain: OnceLock::new(),
+            helper: OnceLock::new(),
+            walks: Walks::default(),
+            removal_lock: Mutex::default(),
+            sync_remove: AtomicBool::new(false),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -138,9 +136,7 @@ impl Snapshots {
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let mut layer = labels::parse(&labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-        if self.inner.indexer.is_none() {
-            layer.table = None;
-        }
+
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
             (Some(_), None) => warn_missing_labels(),
@@ -153,26 +149,18 @@ impl Snapshots {
                 layer.id_map = None;
             }
         }
-        let (mut plan, mut ancestors) = self.plan(kind, &key, &parent, &layer).await?;
-        if let Some((target, skipped)) = self.skip(kind, &plan, &layer, &labels, ancestors.first()).await {
-            return Err(self.supply(target, key, parent, labels, skipped).await);
+        let (Steps { skips, chain, needs_admission }, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
+        for skip in skips {
+            if let Some((target, skipped)) = self.skip(skip, &labels, ancestors.first()).await {
+                return Err(self.supply(target, key, parent, labels, skipped).await);
+            }
         }
-        if let Plan::Index { .. } = plan {
-            layer.table = None;
-            (plan, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
-        }
-        // A layer that is unpacked on a false one stays its child, so the containers on it are refused too.
-        if layer.target.is_none() || kind == Kind::View {
+        if needs_admission {
             self.admit(&key, &parent, &ancestors).await?;
         }
-        let (chain, served) = match plan {
-            Plan::Supply { target } => {
-                self.inner.daemons.start_ahead();
-                return Err(self.supply(target, key, parent, labels, Skipped::Data).await);
-            }
-            Plan::Index { .. } => unreachable!("only a layer with a table is indexed"),
-            Plan::Unpack(chain) => (chain, None),
-            Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer, Use::New).await?)),
+        let served = match chain.image {
+            Some(image) => Some(self.serve(image, &ancestors, &layer, Use::New).await?),
+            None => None,
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
@@ -204,13 +192,12 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
-        let (record, layer, plan, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
-        let (chain, served) = match plan {
-            Plan::Supply { .. } | Plan::Index { .. } => unreachable!("only a new snapshot is supplied"),
-            Plan::Unpack(chain) => (chain, None),
-            Plan::Serve { chain, image } => {
+        let (record, layer, chain, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
+        let served = match chain.image {
+            None => None,
+            Some(image) => {
                 let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
-                (chain, Some(self.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?))
+                Some(self.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?)
             }
         };
         let (served, lower) = served.unzip();
@@ -225,8 +212,10 @@ impl Snapshots {
         .await
     }
 
-    async fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Plan, Vec<Record>)> {
-        let (key, parent, layer) = (key.to_owned(), parent.to_owned(), layer.clone());
+    async fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Steps, Vec<Record>)> {
+        let key = key.to_owned();
+        let parent = parent.to_owned();
+        let layer = layer.clone();
         self.blocking(move |inner| inner.plan(kind, &key, &parent, &layer)).await
     }
 
@@ -395,17 +384,18 @@ impl Snapshots {
 }
 
 impl Inner {
-    fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Plan, Vec<Record>)> {
+    fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Steps, Vec<Record>)> {
         let (ancestors, records): (Vec<Ancestor>, Vec<Record>) = self.meta.ancestors(parent)?.into_iter().unzip();
-        let plan = plan::create(kind, layer, &ancestors).map_err(refused)?;
+        let is_on_plain = records.first().is_some_and(|parent| labels::is_skipped(&parent.labels));
+        let steps = plan::steps(kind, layer, &ancestors, is_on_plain).map_err(refused)?;
         // Checked again in the transaction; this check avoids a needless mount.
-        if !matches!(plan, Plan::Supply { .. }) && self.meta.stat(key).is_ok() {
+        if !matches!(steps.skips[..], [Skip::Data { .. }]) && self.meta.stat(key).is_ok() {
             return Err(SnapshotError::AlreadyExists(key.to_owned()));
         }
-        Ok((plan, records))
+        Ok((steps, records))
     }
 
-    fn existing(&self, key: &str) -> Result<(Record, Layer, Plan, Vec<Record>)> {
+    fn existing(&self, key: &str) -> Result<(Record, Layer, Chain, Vec<Record>)> {
         let record = self.meta.stat(key)?;
         if record.kind == Kind::Committed {
             return Err(SnapshotError::FailedPrecondition(format!("snapshot {key:?} is neither active nor a view")));
@@ -419,8 +409,8 @@ impl Inner {
         }
         let (ancestors, records): (Vec<Ancestor>, Vec<Record>) =
             self.meta.ancestors(&record.parent)?.into_iter().unzip();
-        let plan = plan::mount(record.kind, &layer, &ancestors).map_err(refused)?;
-        Ok((record, layer, plan, records))
+        let chain = plan::lower_layers(record.kind, &ancestors).map_err(refused)?;
+        Ok((record, layer, chain, records))
     }
 
     /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`. The labels are the

@@ -6,6 +6,29 @@ use crate::labels::{Content, Layer, Toc};
 use crate::meta::{Ancestor, Kind};
 use crate::snapshots::mounts::Chain;
 
+/// All that a new snapshot needs. [`Plan`], which cannot grow, is its first step.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Steps {
+    /// The ways to commit the layer without a download. The first that succeeds ends the call.
+    pub(super) skips: Vec<Skip>,
+    /// Otherwise the snapshot is made on these layers.
+    pub(super) chain: Chain,
+    /// Whether those must be admitted first. A layer that is unpacked on a false one stays its child, so it is enough to refuse containers
+    /// and views.
+    pub(super) needs_admission: bool,
+}
+
+/// A way to skip the download of the layer with the chain ID `target`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Skip {
+    /// A Nydus data layer has no files. This cannot fail.
+    Data { target: String },
+    /// Build a bootstrap from the table of contents and the bootstrap in the snapshot `below`.
+    Estargz { target: String, table: Toc, below: Option<u64> },
+    /// Use the cluster's layer index, or an attached Nydus image.
+    Plain { target: String },
+}
+
 /// The action that a call needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
@@ -71,32 +94,52 @@ pub fn chain(ancestors: &[Ancestor]) -> Chain {
 /// # Errors
 /// For a view of a data layer.
 pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
-    if let (Kind::Active, Content::Data, Some(target)) = (kind, layer.content, &layer.target) {
-        return Ok(Plan::Supply { target: target.clone() });
-    }
-    if let (Kind::Active, Content::Files, Some(target), Some(table)) =
-        (kind, layer.content, &layer.target, &layer.table)
-    {
-        let below = ancestors.first();
-        // Unpacked layers cannot be below a lazy image.
-        if below.is_none_or(|below| below.content == Content::Indexed) {
-            let below = below.map(|below| below.id);
-            return Ok(Plan::Index { target: target.clone(), table: table.clone(), below });
-        }
-    }
-    mount(kind, layer, ancestors)
+    let Steps { skips, chain, .. } = steps(kind, layer, ancestors, false)?;
+    Ok(match skips.into_iter().next() {
+        Some(Skip::Data { target }) => Plan::Supply { target },
+        Some(Skip::Estargz { target, table, below }) => Plan::Index { target, table, below },
+        Some(Skip::Plain { .. }) | None => mounting(chain),
+    })
 }
 
 /// Plans the mounts of an existing snapshot.
 pub fn mount(kind: Kind, _layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
-    let chain = chain(ancestors);
+    lower_layers(kind, ancestors).map(mounting)
+}
+
+fn mounting(chain: Chain) -> Plan {
     match chain.image {
-        Some(image) => Ok(Plan::Serve { chain, image }),
-        None if kind == Kind::View && ancestors.first().is_some_and(|top| top.content == Content::Data) => {
-            Err(Refusal::DataOnly)
-        }
-        None => Ok(Plan::Unpack(chain)),
+        Some(image) => Plan::Serve { chain, image },
+        None => Plan::Unpack(chain),
     }
+}
+
+/// Plans a new snapshot of `kind`. `is_on_plain` if its parent is a plain layer that was skipped.
+pub(super) fn steps(kind: Kind, layer: &Layer, ancestors: &[Ancestor], is_on_plain: bool) -> Result<Steps, Refusal> {
+    let target = layer.target.clone().filter(|_| kind == Kind::Active);
+    let needs_admission = target.is_none();
+    let mut skips = Vec::new();
+    match (target, layer.content) {
+        (Some(target), Content::Data) => skips.push(Skip::Data { target }),
+        (Some(target), Content::Files) => {
+            let below = ancestors.first();
+            // Only an eStargz layer is sure to have a bootstrap of all layers up to it.
+            let can_build = below.is_none_or(|below| below.content == Content::Indexed && !is_on_plain);
+            if let Some(table) = layer.table.clone().filter(|_| can_build) {
+                skips.push(Skip::Estargz { target: target.clone(), table, below: below.map(|below| below.id) });
+            }
+            skips.push(Skip::Plain { target });
+        }
+        (None, _) | (_, Content::Bootstrap | Content::Indexed) => {}
+    }
+    Ok(Steps { skips, chain: lower_layers(kind, ancestors)?, needs_admission })
+}
+
+/// Returns the [`chain`] of a new or existing snapshot, unless it cannot be mounted.
+pub(super) fn lower_layers(kind: Kind, ancestors: &[Ancestor]) -> Result<Chain, Refusal> {
+    let chain = chain(ancestors);
+    let is_on_data = ancestors.first().is_some_and(|top| top.content == Content::Data);
+    if kind == Kind::View && is_on_data && chain.image.is_none() { Err(Refusal::DataOnly) } else { Ok(chain) }
 }
 
 #[cfg(test)]
@@ -168,6 +211,24 @@ mod tests {
         ];
         for (name, kind, layer, contents, expected) in table {
             assert_eq!(create(kind, &layer, &ancestors(&contents)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn skips_are_tried_in_order() {
+        let target = || TARGET.1.to_owned();
+        let plain = || Skip::Plain { target: target() };
+        let estargz = Skip::Estargz { target: target(), table: indexed().table.expect("it has one"), below: Some(1) };
+        for (name, kind, layer, is_on_plain, skips, needs_admission) in [
+            ("plain layer", Kind::Active, layer(&[TARGET]), true, vec![plain()], false),
+            ("eStargz on eStargz", Kind::Active, indexed(), false, vec![estargz, plain()], false),
+            ("eStargz on a plain layer", Kind::Active, indexed(), true, vec![plain()], false),
+            ("bootstrap", Kind::Active, layer(&[TARGET, BOOT]), false, vec![], false),
+            ("container", Kind::Active, layer(&[]), true, vec![], true),
+            ("view with a layer's labels", Kind::View, indexed(), false, vec![], true),
+        ] {
+            let expected = Steps { skips, chain: Chain { local: vec![], image: Some(1) }, needs_admission };
+            assert_eq!(steps(kind, &layer, &ancestors(&[I]), is_on_plain), Ok(expected), "{name}");
         }
     }
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::directories::make_directory;
 use super::estargz::TempBootstrap;
 use super::plain::Staged;
-use super::plan::Plan;
+use super::plan::Skip;
 use super::{Inner, Result, Snapshots};
 use crate::daemons::bootstrap;
-use crate::labels::{self, Content, Labels, Layer};
-use crate::meta::{Kind, Record};
+use crate::labels::{self, Labels};
+use crate::meta::Record;
 use crate::status::{SnapshotError, full_text};
 
 /// What takes the place of a layer's files.
@@ -22,30 +22,33 @@ pub(super) enum Skipped {
 }
 
 impl Snapshots {
-    /// Returns the chain ID and the replacement of an eStargz or plain layer that can be read lazily.
-    pub(super) async fn skip(
-        &self,
-        kind: Kind,
-        plan: &Plan,
-        layer: &Layer,
-        labels: &Labels,
-        parent: Option<&Record>,
-    ) -> Option<(String, Skipped)> {
-        let target = layer.target.clone().filter(|_| kind == Kind::Active && layer.content == Content::Files)?;
-        if let (Plan::Index { table, below, .. }, Some(indexer)) = (plan, &self.inner.indexer)
-            && !parent.is_some_and(|parent| labels::is_skipped(&parent.labels))
-        {
-            let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
-            match indexer.index(table, labels, below).await {
-                Ok(temp) => return Some((target, Skipped::Estargz(temp))),
-                Err(error) => {
-                    let error = full_text(&error);
-                    tracing::warn!(layer = table.layer, error, "an eStargz layer is unpacked instead of read lazily");
+    /// Tries one way to skip a layer; returns its chain ID and its replacement.
+    pub(super) async fn skip(&self, skip: Skip, labels: &Labels, parent: Option<&Record>) -> Option<(String, Skipped)> {
+        match skip {
+            Skip::Data { target } => {
+                self.inner.daemons.start_ahead();
+                Some((target, Skipped::Data))
+            }
+            Skip::Estargz { target, table, below } => {
+                let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
+                match self.inner.indexer.as_ref()?.index(&table, labels, below).await {
+                    Ok(temp) => Some((target, Skipped::Estargz(temp))),
+                    Err(error) => {
+                        let error = full_text(&error);
+                        tracing::warn!(
+                            layer = table.layer,
+                            error,
+                            "an eStargz layer is unpacked instead of read lazily"
+                        );
+                        None
+                    }
                 }
             }
+            Skip::Plain { target } => {
+                let (staged, position) = self.inner.plain.get()?.stage(labels, parent).await?;
+                Some((target, Skipped::Plain(staged, position)))
+            }
         }
-        let (staged, position) = self.inner.plain.get()?.stage(labels, parent).await?;
-        Some((target, Skipped::Plain(staged, position)))
     }
 
     /// Commits a layer that needs no download, and returns the `AlreadyExists` that containerd expects.
