@@ -24,7 +24,7 @@ pub(super) struct Options {
     url: Option<String>,
     /// Where its files appear
     dir: Option<PathBuf>,
-    /// Configuration file of the image [default with URL: /etc/nydus/nydusd-config.json]
+    /// Configuration file of the image [default with URL: the snapshotter's template]
     #[arg(short, long, required_unless_present = "url")]
     config: Option<PathBuf>,
     /// Directory for the state and the cache of each mount

@@ -12,7 +12,7 @@ use serde_json::Value;
 const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 const SYSTEM_SOCKET: &str = "/run/containerd-nydus/system.sock";
-pub(crate) const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
+const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 
@@ -90,6 +90,12 @@ pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into()))
 }
 
+/// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the default path.
+pub(crate) fn template(config: Option<PathBuf>) -> anyhow::Result<Option<PathBuf>> {
+    let named = path(&load(config, SNAPSHOTTER_CONFIG)?["daemon"]["nydusd_config"]);
+    Ok(named.into_iter().chain([TEMPLATE.into()]).find(|file| file.exists()))
+}
+
 /// Whether the snapshotter's configuration has plain images indexed.
 pub(crate) fn indexes_plain_images(config: Option<PathBuf>) -> anyhow::Result<bool> {
     Ok(load(config, SNAPSHOTTER_CONFIG)?["experimental"]["enable_cluster_index"] == true)
@@ -130,6 +136,9 @@ mod tests {
         let daemons =
             Daemons::Snapshotter { root: "/r".into(), system: Some(SYSTEM_SOCKET.into()), cache: Some("/c".into()) };
         assert_eq!(Places::find(flags, None).unwrap(), Places { daemons, mirror: Some("/m".into()) });
+
+        let own = file("config.json", "{}").unwrap();
+        assert_eq!(template(file("t", &format!("daemon.nydusd_config = {own:?}"))).unwrap(), Some(own));
 
         let single = Places::find(Flags::default(), Some("/s".into())).unwrap();
         assert_eq!(single, Places { daemons: Daemons::Single("/s".into()), mirror: None });

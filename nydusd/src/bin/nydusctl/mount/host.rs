@@ -22,8 +22,7 @@ use nydusd::config::Template;
 use nydusd::failover::{self, HolderClient};
 use serde_json::json;
 
-use crate::cache::places::TEMPLATE;
-use crate::cache::terminal;
+use crate::cache::{places, terminal};
 use crate::mirror::{self, Mirror};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
@@ -136,8 +135,8 @@ pub(super) async fn mount(
 /// Returns the named template, else the snapshotter's if that is for registries, else a plain one.
 fn load(named: Option<PathBuf>) -> anyhow::Result<Template> {
     let is_for_registries = |template: &Template| template.backend_type() == Some(BackendKind::Registry);
-    let path = named.as_deref().unwrap_or(Path::new(TEMPLATE));
-    if named.is_some() || path.exists() {
+    let found = if named.is_some() { named.clone() } else { places::template(None)? };
+    if let Some(path) = &found {
         let template = Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
         if is_for_registries(&template) {
             return Ok(template);
