@@ -4,7 +4,6 @@
 //!
 //! - [`run`] starts everything from the [`config`].
 //! - [`api`] serves containerd, kubelet's image service, the system API and metrics.
-//! - `sharing` hands containerd's images to the mirror, through `mirror`.
 //! - [`snapshots`] plans and carries out the snapshot operations.
 //! - [`daemons`] runs nydusd and mounts images. It learns their other sources from containerd (`repositories`).
 //! - [`auth`] resolves registry credentials.
@@ -24,12 +23,10 @@ mod kubernetes;
 pub mod labels;
 pub mod layout;
 pub mod meta;
-mod mirror;
 mod mountinfo;
 pub mod notify;
 mod repositories;
 pub mod run;
-mod sharing;
 pub mod snapshots;
 pub mod status;
 pub mod usage;

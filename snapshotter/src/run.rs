@@ -28,14 +28,14 @@ use crate::daemons::{self, Daemons};
 use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
-use crate::mirror::Mirror;
 use crate::repositories::Address;
-use crate::sharing::Sharing;
 use crate::snapshots::Snapshots;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
 use crate::snapshots::overlay;
 use crate::snapshots::plain::PlainImages;
+use crate::snapshots::plain::mirror::Mirror;
+use crate::snapshots::plain::sharing::Sharing;
 use crate::status::full_text;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.

@@ -12,6 +12,8 @@
 //! | `check` | compares a bootstrap that an image has brought along with the layers |
 //! | `builder` | runs `nydus-image index` |
 //! | `indexing`, `proof` | index the layers that this node has unpacked, and check the indexes of other nodes |
+//! | `sharing` | hands the images in containerd's content store to the mirror |
+//! | `mirror` | the calls of the mirror's control socket |
 
 mod builder;
 mod check;
@@ -19,7 +21,9 @@ mod cluster;
 mod detect;
 mod indexing;
 mod manifest;
+pub(crate) mod mirror;
 mod proof;
+pub(crate) mod sharing;
 mod stack;
 
 use std::collections::HashMap;
@@ -36,9 +40,9 @@ use crate::daemons::{Daemons, template};
 use crate::labels::{self, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::mirror::Mirror;
 pub(super) use check::Verdict;
 use manifest::Pulled;
+use mirror::Mirror;
 pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.
@@ -103,7 +107,7 @@ impl PlainImages {
         meta: Arc<Meta>,
         daemons: Daemons,
     ) -> Arc<Self> {
-        let ((queue, layers), (pulls, unreachable, merges, unproved)) = (indexing::Queue::new(), Default::default());
+        let (queue, layers) = indexing::Queue::new();
         let own = Arc::new(Self {
             options,
             tools,
@@ -111,11 +115,11 @@ impl PlainImages {
             layout,
             meta,
             daemons,
-            pulls,
-            unreachable,
-            merges,
+            pulls: Mutex::default(),
+            unreachable: Mutex::default(),
+            merges: stack::Merges::default(),
             queue,
-            unproved,
+            unproved: proof::Unproved::default(),
         });
         tokio::spawn(own.clone().keep_indexing(layers));
         tokio::spawn(own.clone().keep_proving());

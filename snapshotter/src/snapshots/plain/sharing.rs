@@ -18,9 +18,9 @@ use nydus_registry::registry::{MAX_MANIFEST, Reference};
 use nydus_registry::{input, text, uncached};
 use tokio::sync::watch;
 
+use super::mirror::Mirror;
 use crate::containerd::{Containerd, Image};
 use crate::meta::Meta;
-use crate::mirror::Mirror;
 use crate::repositories::was_pulled;
 use crate::snapshots::plain::PlainImages;
 
