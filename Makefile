@@ -4,7 +4,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p shoal-node
 PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
 # Programs written against these crates at this commit must keep compiling.
-RELEASED := d2a6b1c
+RELEASED := a148f01
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
@@ -57,6 +57,7 @@ test: export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 test: export PROPTEST_RNG_SEED ?= 1
 # A panic names its line all the same, and a tenth of the compile time is saved.
 test test-k8s test-all: export CARGO_PROFILE_DEV_DEBUG ?= false
+test test-all: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients/helm/bin
 test: clients
 	cargo fmt --all -- --check
 	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/lint.sh' cargo test --workspace --locked --tests

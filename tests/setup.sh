@@ -2,7 +2,7 @@
 # Installs the missing Debian 12 packages for building, testing and the demo. Needs root only if some are missing.
 #
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
-# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients). `setup.sh s3` installs conda-forge's SeaweedFS there instead,
+# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages.
 set -euo pipefail
 
@@ -25,6 +25,11 @@ if [ "${1:-}" = clients ]; then
   mkdir -p "$clients"
   exec 9>"$clients/lock"
   flock 9
+  # Debian 12 has no Helm. Without micromamba, the tests of the chart say that they are skipped.
+  if ! command -v helm >/dev/null && [ ! -x "$clients/helm/bin/helm" ] && command -v micromamba >/dev/null; then
+    echo "setup: installing Helm"
+    micromamba create -y -q -p "$clients/helm" --override-channels -c conda-forge kubernetes-helm
+  fi
   [ "$(cat "$clients/versions" 2>/dev/null)" = "${current[*]} ${old[*]}" ] && exit 0
   echo "setup: installing ${current[*]} and ${old[*]}"
   rm -rf "$clients"/{versions,current,old}
