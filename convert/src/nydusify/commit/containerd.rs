@@ -1,88 +1,20 @@
 //! A container, through containerd's API.
-//!
-//! The messages name only the fields that are used, with the numbers of the published API, which are the same from 1.6 to 2.x.
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
+use nydus_containerd::messages::{
+    self, Containers, Filters, Images, Mounts, Processes, Snapshot, SnapshotKey, Snapshots, named,
+};
+use nydus_containerd::{Code, Connection, Message, service};
 use nydus_registry::registry::Reference;
-use prost::Message;
 use tokio::net::UnixStream;
-use tonic::codec::ProstCodec;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, Status};
 
 use super::changes::Upper;
 
 /// Freezing a container waits for its system calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// containerd's limit for a message, in bytes.
-const MAX_MESSAGE: usize = 16 << 20;
-
-/// The request of every call: one or two names. For a list of containers, the first is a filter.
-#[derive(Clone, PartialEq, Message)]
-struct Names {
-    #[prost(string, tag = "1")]
-    first: String,
-    #[prost(string, tag = "2")]
-    second: String,
-}
-
-/// The response of every call: any number of encoded messages.
-#[derive(Clone, PartialEq, Message)]
-struct Items {
-    #[prost(bytes, repeated, tag = "1")]
-    items: Vec<Vec<u8>>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct ContainerRecord {
-    #[prost(string, tag = "1")]
-    id: String,
-    #[prost(string, tag = "3")]
-    image: String,
-    #[prost(string, tag = "6")]
-    snapshotter: String,
-    #[prost(string, tag = "7")]
-    snapshot_key: String,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct ImageRecord {
-    #[prost(message, optional, tag = "3")]
-    target: Option<Descriptor>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Descriptor {
-    #[prost(string, tag = "2")]
-    digest: String,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Snapshot {
-    #[prost(string, tag = "2")]
-    parent: String,
-    #[prost(map = "string, string", tag = "6")]
-    labels: HashMap<String, String>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Mount {
-    #[prost(string, repeated, tag = "4")]
-    options: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Process {
-    #[prost(uint32, tag = "3")]
-    pid: u32,
-    #[prost(int32, tag = "4")]
-    status: i32,
-}
 
 /// The state of a task whose process exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,11 +46,11 @@ impl Container {
         let is_valid = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         ensure!(is_valid, "`{id}` is not the ID of a container; check --container");
         let client = Client::connect(socket, namespace).await?;
-        let mut found: Vec<ContainerRecord> =
-            client.call("containers.v1.Containers/List", &format!("id~=\"^{id}\""), "").await?;
+        let filters = vec![format!("id~=\"^{id}\"")];
+        let Containers { all: mut found } = client.call("containers.v1.Containers/List", Filters { filters }).await?;
         let is_exact = found.iter().any(|record| record.id == id);
         found.retain(|record| if is_exact { record.id == id } else { record.id.starts_with(id) });
-        let ContainerRecord { id, image, snapshotter, snapshot_key: key } = match <[_; 1]>::try_from(found) {
+        let messages::Container { id, image, snapshotter, snapshot: key, .. } = match <[_; 1]>::try_from(found) {
             Ok([record]) => record,
             Err(none) if none.is_empty() => {
                 bail!("containerd's namespace `{namespace}` has no container {id}; Kubernetes uses --namespace k8s.io")
@@ -129,20 +61,21 @@ impl Container {
             !key.is_empty(),
             "container {id} has no snapshot in containerd; commit it with the program that created it"
         );
-        let snapshots: Vec<Snapshot> = client.call("snapshots.v1.Snapshots/Stat", &snapshotter, &key).await?;
+        let key = SnapshotKey { snapshotter: snapshotter.clone(), key };
+        let Snapshots { all: snapshots } = client.call("snapshots.v1.Snapshots/Stat", key.clone()).await?;
         let Snapshot { parent, labels } = snapshots.into_iter().next().context("containerd sent no snapshot")?;
         if labels.contains_key("containerd.io/snapshot/uidmapping") {
             bail!("container {id} has a user namespace, whose owners are not those of an image; run it without one");
         }
-        let mounts: Vec<Mount> = client.call("snapshots.v1.Snapshots/Mounts", &snapshotter, &key).await?;
+        let Mounts { all: mounts } = client.call("snapshots.v1.Snapshots/Mounts", key).await?;
         let mut options = mounts.iter().flat_map(|mount| &mount.options);
         let dir = options.clone().find_map(|option| option.strip_prefix("upperdir=")).map(PathBuf::from);
         let dir = dir.with_context(|| {
             format!("the snapshotter {snapshotter} gives container {id} no writable overlay; run it with the snapshotter nydus")
         })?;
         let upper = Upper { dir, userxattr: options.any(|option| option == "userxattr") };
-        let records: Vec<ImageRecord> =
-            client.call("images.v1.Images/Get", &image, "").await.or_else(none_if_absent)?;
+        let Images { all: records } =
+            client.call("images.v1.Images/Get", named(&image)).await.or_else(none_if_absent)?;
         let digest = records.into_iter().find_map(|record| Some(record.target?.digest));
         let name = image.parse().ok().filter(|_| !image.starts_with("sha256:"));
         let image = name.with_context(|| format!("the image `{image}` of container {id} has no name in a registry"))?;
@@ -156,7 +89,8 @@ impl Container {
 
     /// Returns the process ID and state of its task; `None` if it has not started or has ended.
     pub(super) async fn task(&self) -> anyhow::Result<Option<(u32, TaskState)>> {
-        let found: Vec<Process> = self.client.call("tasks.v1.Tasks/Get", &self.id, "").await.or_else(none_if_absent)?;
+        let Processes { all: found } =
+            self.client.call("tasks.v1.Tasks/Get", named(&self.id)).await.or_else(none_if_absent)?;
         Ok(found.first().and_then(|process| match process.status {
             2 => Some((process.pid, TaskState::Running)),
             4 | 5 => Some((process.pid, TaskState::Paused)),
@@ -165,14 +99,12 @@ impl Container {
     }
 
     pub(super) async fn pause(&self) -> anyhow::Result<()> {
-        self.client.call::<()>("tasks.v1.Tasks/Pause", &self.id, "").await.map(drop).context("pausing the container")
+        self.client.call::<()>("tasks.v1.Tasks/Pause", named(&self.id)).await.context("pausing the container")
     }
 
     pub(super) async fn resume(&self) -> anyhow::Result<()> {
-        let resumed = self.client.call::<()>("tasks.v1.Tasks/Resume", &self.id, "").await;
-        resumed
-            .map(drop)
-            .with_context(|| format!("the container may still be paused; run `ctr tasks resume {}`", self.id))
+        let resumed = self.client.call::<()>("tasks.v1.Tasks/Resume", named(&self.id)).await;
+        resumed.with_context(|| format!("the container may still be paused; run `ctr tasks resume {}`", self.id))
     }
 }
 
@@ -185,49 +117,31 @@ struct CallError {
     message: String,
 }
 
-fn none_if_absent<T>(error: CallError) -> Result<Vec<T>, CallError> {
-    if error.code == Code::NotFound { Ok(Vec::new()) } else { Err(error) }
+fn none_if_absent<T: Default>(error: CallError) -> Result<T, CallError> {
+    if error.code == Code::NotFound { Ok(T::default()) } else { Err(error) }
 }
 
 #[derive(Debug)]
 struct Client {
-    channel: Channel,
-    namespace: AsciiMetadataValue,
+    connection: Connection,
+    namespace: String,
 }
 
 impl Client {
     async fn connect(socket: &Path, namespace: &str) -> anyhow::Result<Self> {
-        let namespace =
-            namespace.parse().map_err(|_| anyhow!("`{namespace}` is not a namespace; check --namespace"))?;
+        ensure!(!namespace.contains(char::is_control), "`{namespace}` is not a namespace; check --namespace");
         UnixStream::connect(socket).await.with_context(|| {
             format!("connecting to containerd at {}, which needs root; check --containerd-address", socket.display())
         })?;
-        let socket = socket.to_owned();
-        let connector = tower::service_fn(move |_: Uri| UnixStream::connect(socket.clone()));
-        let channel = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Ok(Self { channel, namespace })
+        Ok(Self { connection: Connection::to(socket, CALL_TIMEOUT), namespace: namespace.to_owned() })
     }
 
-    async fn call<A: Message + Default>(
+    async fn call<A: Message + Default + 'static>(
         &self,
         method: &'static str,
-        first: &str,
-        second: &str,
-    ) -> Result<Vec<A>, CallError> {
-        let mut request = tonic::Request::new(Names { first: first.to_owned(), second: second.to_owned() });
-        request.metadata_mut().insert("containerd-namespace", self.namespace.clone());
-        let call = async {
-            let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-            client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            let path = format!("/containerd.services.{method}").parse().expect("a method is a path");
-            let Items { items } = client.unary(request, path, ProstCodec::default()).await?.into_inner();
-            let items: Result<_, _> = items.iter().map(|item| A::decode(&item[..])).collect();
-            items.map_err(|error| Status::internal(error.to_string()))
-        };
-        let answer = match tokio::time::timeout(CALL_TIMEOUT, call).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Status::deadline_exceeded(format!("no answer in {} s", CALL_TIMEOUT.as_secs()))),
-        };
+        request: impl Message + 'static,
+    ) -> Result<A, CallError> {
+        let answer = self.connection.call(&service(method), Some(&self.namespace), request).await;
         answer.map_err(|status| CallError { method, code: status.code(), message: status.message().to_owned() })
     }
 }

@@ -1,6 +1,4 @@
 //! The calls of containerd's API and of CRI that managing a node needs.
-//!
-//! The messages name only the fields that are used, with the numbers of the published API, which are the same from 1.6 to 2.x.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -9,87 +7,19 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use containerd_snapshots::api::snapshots::v1 as snapshots;
 use containerd_snapshots::api::types::Mount;
-use prost::Message;
-use tonic::codec::ProstCodec;
-use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, Request, Status};
-
-pub(crate) type Labels = HashMap<String, String>;
+pub(crate) use nydus_containerd::messages::Labels;
+use nydus_containerd::messages::{
+    Blob, Blobs, Container, Containers, CriContainers, Delete, DeleteResource, FileSystems, Image, Images, Lease, Mask,
+    Names, Plugin, Plugins, Resources, Sandboxes, UpdateBlob, UpdateContainer, UpdateSnapshot, named,
+};
+use nydus_containerd::{Code, Connection, Message, Status, service};
 
 /// The namespace of Kubernetes' images and containers.
 pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 /// A collection of garbage can hold containerd's database for long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// containerd's limit for a message, in bytes.
-const MAX_MESSAGE: usize = 16 << 20;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE: &str = "shoal-node";
-
-macro_rules! messages {
-    ($($name:ident { $($(#[$kind:meta])* $field:ident: $type:ty),* $(,)? })*) => {$(
-        #[derive(Clone, PartialEq, Message)]
-        pub(crate) struct $name { $($(#[$kind])* pub(crate) $field: $type),* }
-    )*};
-}
-
-messages! {
-    Named { #[prost(string, tag = "1")] name: String }
-    Names { #[prost(message, repeated, tag = "1")] all: Vec<Named> }
-    Mask { #[prost(string, repeated, tag = "1")] paths: Vec<String> }
-    Delete { #[prost(string, tag = "1")] name: String, #[prost(bool, tag = "2")] sync: bool }
-
-    Plugins { #[prost(message, repeated, tag = "1")] all: Vec<Plugin> }
-    Plugin {
-        #[prost(string, tag = "1")] kind: String,
-        #[prost(string, tag = "2")] id: String,
-        #[prost(message, optional, tag = "7")] error: Option<Failure>,
-    }
-    Failure { #[prost(string, tag = "2")] message: String }
-
-    Images { #[prost(message, repeated, tag = "1")] all: Vec<Image> }
-    Image { #[prost(string, tag = "1")] name: String, #[prost(message, optional, tag = "3")] target: Option<Target> }
-    Target { #[prost(string, tag = "2")] digest: String }
-
-    Blobs { #[prost(message, repeated, tag = "1")] all: Vec<Blob> }
-    Blob { #[prost(string, tag = "1")] digest: String, #[prost(map = "string, string", tag = "5")] labels: Labels }
-    UpdateBlob {
-        #[prost(message, optional, tag = "1")] blob: Option<Blob>,
-        #[prost(message, optional, tag = "2")] mask: Option<Mask>,
-    }
-    Data { #[prost(bytes, tag = "2")] data: Vec<u8> }
-
-    UpdateSnapshot {
-        #[prost(string, tag = "1")] snapshotter: String,
-        #[prost(message, optional, tag = "2")] snapshot: Option<Named>,
-        #[prost(message, optional, tag = "3")] mask: Option<Mask>,
-    }
-
-    Containers { #[prost(message, repeated, tag = "1")] all: Vec<Container> }
-    Container {
-        #[prost(string, tag = "1")] id: String,
-        #[prost(map = "string, string", tag = "2")] labels: Labels,
-        #[prost(string, tag = "6")] snapshotter: String,
-        #[prost(string, tag = "7")] snapshot: String,
-    }
-    UpdateContainer {
-        #[prost(message, optional, tag = "1")] container: Option<Container>,
-        #[prost(message, optional, tag = "2")] mask: Option<Mask>,
-    }
-
-    Lease { #[prost(string, tag = "1")] id: String, #[prost(map = "string, string", tag = "3")] labels: Labels }
-    Resources { #[prost(message, repeated, tag = "1")] all: Vec<Resource> }
-    Resource { #[prost(string, tag = "1")] id: String, #[prost(string, tag = "2")] kind: String }
-    DeleteResource {
-        #[prost(string, tag = "1")] lease: String,
-        #[prost(message, optional, tag = "2")] resource: Option<Resource>,
-    }
-
-    FileSystems { #[prost(message, repeated, tag = "1")] all: Vec<FileSystem> }
-    FileSystem { #[prost(message, optional, tag = "2")] mountpoint: Option<Named> }
-    CriContainers { #[prost(message, repeated, tag = "1")] all: Vec<CriContainer> }
-    CriContainer { #[prost(string, tag = "1")] id: String, #[prost(int32, tag = "6")] state: i32 }
-    Sandboxes { #[prost(message, repeated, tag = "1")] all: Vec<Sandbox> }
-    Sandbox { #[prost(string, tag = "1")] id: String, #[prost(int32, tag = "3")] state: i32 }
-}
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -125,26 +55,25 @@ pub(crate) fn found<T>(result: Result<T>) -> Result<Option<T>> {
 /// A client of containerd or of the snapshotter.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
-    channel: Channel,
+    connection: Connection,
     socket: PathBuf,
-    timeout: Duration,
     pub(crate) namespace: String,
-    is_leased: bool,
 }
 
 impl Client {
     /// Connects at the first call, in CRI's namespace.
     pub(crate) fn at(socket: &Path) -> Self {
-        let path = socket.to_owned();
-        let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(path.clone()));
-        let channel = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        let namespace = CRI_NAMESPACE.to_owned();
-        Self { channel, socket: socket.to_owned(), timeout: CALL_TIMEOUT, namespace, is_leased: false }
+        Self {
+            connection: Connection::to(socket, CALL_TIMEOUT),
+            socket: socket.to_owned(),
+            namespace: CRI_NAMESPACE.to_owned(),
+        }
     }
 
     /// For calls that ask whether the server is alive.
-    pub(crate) fn impatient(self) -> Self {
-        Self { timeout: Duration::from_secs(10), ..self }
+    pub(crate) fn impatient(mut self) -> Self {
+        self.connection.timeout = PROBE_TIMEOUT;
+        self
     }
 
     /// Returns a client for each namespace.
@@ -178,8 +107,12 @@ impl Client {
     }
 
     pub(crate) async fn read(&self, digest: &str) -> Result<Option<Vec<u8>>> {
-        let parts = self.stream("/containerd.services.content.v1.Content/Read", named(digest)).await;
-        Ok(found(parts)?.map(|parts: Vec<Data>| parts.into_iter().flat_map(|part| part.data).collect()))
+        found(
+            self.connection
+                .read(&self.namespace, digest, 0)
+                .await
+                .map_err(|status| self.failed("Content/Read", &status)),
+        )
     }
 
     /// Sets a label of a blob, if that still exists. An empty value removes the label.
@@ -252,7 +185,9 @@ impl Client {
         let expiry = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(86_400));
         let labels = [("containerd.io/gc.expire".to_owned(), expiry.to_string())].into();
         self.own::<()>("leases.v1.Leases/Create", Lease { id: LEASE.to_owned(), labels }).await?;
-        Ok(Self { is_leased: true, ..self.clone() })
+        let mut leased = self.clone();
+        leased.connection.lease = Some(LEASE);
+        Ok(leased)
     }
 
     /// Deletes the lease, if there is one, and waits for a collection of garbage.
@@ -295,48 +230,16 @@ impl Client {
     }
 
     async fn own<A: Message + Default + 'static>(&self, method: &str, request: impl Message + 'static) -> Result<A> {
-        self.call(&format!("/containerd.services.{method}"), request).await
+        self.call(&service(method), request).await
     }
 
-    /// Merges the messages of the response, which joins their lists.
     async fn call<A: Message + Default + 'static>(&self, path: &str, request: impl Message + 'static) -> Result<A> {
-        let mut whole = A::default();
-        for part in self.stream::<A>(path, request).await? {
-            whole.merge(&*part.encode_to_vec())?;
-        }
-        Ok(whole)
+        self.connection.call(path, Some(&self.namespace), request).await.map_err(|status| self.failed(path, &status))
     }
 
-    async fn stream<A: Message + Default + 'static>(
-        &self,
-        path: &str,
-        request: impl Message + 'static,
-    ) -> Result<Vec<A>> {
-        let mut request = Request::new(request);
-        request.metadata_mut().insert("containerd-namespace", self.namespace.parse()?);
-        if self.is_leased {
-            request.metadata_mut().insert("containerd-lease", LEASE.parse()?);
-        }
-        let method = path.parse()?;
-        let call = async {
-            let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-            client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            let mut stream = client.server_streaming(request, method, ProstCodec::default()).await?.into_inner();
-            let mut parts = Vec::new();
-            while let Some(part) = stream.message().await? {
-                parts.push(part);
-            }
-            Ok(parts)
-        };
-        let timed_out = |_| Status::deadline_exceeded(format!("no answer in {} s", self.timeout.as_secs()));
-        tokio::time::timeout(self.timeout, call).await.map_err(timed_out).flatten().map_err(|status| {
-            let call = path.rsplit('.').next().unwrap_or(path).to_owned();
-            let (socket, message) = (self.socket.clone(), status.message().to_owned());
-            CallError { call, socket, code: status.code(), message }.into()
-        })
+    fn failed(&self, path: &str, status: &Status) -> anyhow::Error {
+        let call = path.rsplit('.').next().unwrap_or(path).to_owned();
+        CallError { call, socket: self.socket.clone(), code: status.code(), message: status.message().to_owned() }
+            .into()
     }
-}
-
-fn named(name: &str) -> Named {
-    Named { name: name.to_owned() }
 }
