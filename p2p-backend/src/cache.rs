@@ -22,6 +22,8 @@ pub(crate) mod store;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nydus_scheduler::grid::MAX_PIECES;
+
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -29,4 +31,9 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The locks of the piece table; `tests/interleavings.rs` replaces them.
 mod sync {
     pub(super) use std::sync::{Mutex, MutexGuard, atomic};
+}
+
+/// Converts a piece index to the scheduler's type; none beyond the largest blob.
+pub(crate) fn narrow(piece: u64) -> Option<u32> {
+    u32::try_from(piece).ok().filter(|piece| *piece <= MAX_PIECES)
 }

@@ -29,11 +29,12 @@ use std::time::Duration;
 
 use nydus_scheduler::AuthKeys;
 
-use crate::mirror::{Config, ExtraConfig};
 use crate::origin::Credential;
 use crate::proxy::Proxy;
+use crate::settings::{Config, ExtraConfig};
 use crate::sources::{Listener, Sources};
 use crate::transfer::Driver;
+
 pub(crate) use error::Error;
 pub(crate) use listing::Listing;
 

@@ -10,12 +10,3 @@ pub(crate) mod log_targets;
 pub use crate::cluster as node;
 #[deprecated = "moved to the crate `nydus-scheduler`"]
 pub use nydus_scheduler as swarm;
-
-/// Re-exported by `mirror::config`.
-#[cfg(feature = "mirror")]
-pub(crate) mod mirror_config {
-    #[deprecated = "renamed to `AuthTtl`"]
-    pub use crate::mirror::config::AuthTtl as Lasting;
-    #[deprecated = "renamed to `ExtraConfig`"]
-    pub use crate::mirror::config::ExtraConfig as Further;
-}

@@ -14,6 +14,8 @@ mod collections;
 #[cfg(feature = "swarm")]
 mod compat;
 #[cfg(feature = "mirror")]
+mod counters;
+#[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
 mod origin;
@@ -25,6 +27,8 @@ mod quantity;
 mod scope;
 #[cfg(feature = "mirror")]
 mod serve;
+#[cfg(feature = "mirror")]
+mod settings;
 #[cfg(feature = "mirror")]
 mod sources;
 #[cfg(feature = "mirror")]

@@ -2,15 +2,11 @@
 //!
 //! This is the daemon's life cycle. Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors.
 
-pub mod config;
 mod control;
-mod dragonfly;
 mod front;
 mod health;
 mod heap;
 mod listeners;
-mod log_filter;
-pub(crate) mod metrics;
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -29,31 +25,46 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Bound, NodeError};
-
-pub use crate::cache::store::StoreError;
-pub use crate::transfer::upstream::PrepareError;
-pub use config::{Config, ConfigError, ExtraConfig, Further};
-pub use dragonfly::from_dragonfly;
-
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
-use crate::collections::{self, Collections};
+use crate::cluster::{Bound, NodeError};
+use crate::collections::Collections;
+use crate::counters::Metrics;
 use crate::origin::Origin;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
+use crate::settings::dragonfly;
+use crate::settings::warnings::warnings;
 use crate::sources::{Account, Listener, Sources};
-use crate::status::{self, Status};
+use crate::status::Status;
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
 use crate::transfer::rate_limit::Limits;
 use crate::transfer::upstream::Upstreams;
+use crate::{collections, status};
 use control::Control;
 use front::{Front, Password};
 use health::Health;
-use metrics::Metrics;
+
+pub use crate::cache::store::StoreError;
+pub use crate::settings::PrepareError;
+pub use crate::settings::dragonfly::from_dragonfly;
+pub use config::{Config, ConfigError, ExtraConfig, Further};
+
+/// The configuration of `nydus-p2p`: one TOML file, then flags.
+pub mod config {
+    pub use crate::quantity::parse_size;
+    pub use crate::settings::{
+        Account, AuthTtl, Config, ConfigError, DEFAULT_PATH, ExtraConfig, Mirror, Registry, Timeouts, canonical,
+    };
+
+    #[deprecated = "renamed to `AuthTtl`"]
+    pub use crate::settings::AuthTtl as Lasting;
+    #[deprecated = "renamed to `ExtraConfig`"]
+    pub use crate::settings::ExtraConfig as Further;
+}
 
 /// How often the authorization cache is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -206,7 +217,7 @@ impl Mirror {
             status: Status::new(&server),
             front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
             shows_private_names: extra.show_private_names,
-            warnings: config::warnings::warnings(&config, &extra),
+            warnings: warnings(&config, &extra),
             health,
             listeners,
             pod_listener,

@@ -6,6 +6,8 @@
 //! | `@NAME/LOCATOR` | a file of a source. No registry's name begins with `@`, so a release without sources refuses it |
 //! | either with `#SHA256` | the same for an object with a [scope](crate::scope). No repository or locator has a `#` |
 
+pub(crate) mod error;
+
 use std::fmt;
 use std::sync::Arc;
 

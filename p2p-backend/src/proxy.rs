@@ -34,20 +34,20 @@ use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::mirror::config::Timeouts;
-use crate::mirror::metrics::{Metrics, ResponseLabels};
+use crate::counters::{Metrics, ResponseLabels};
 use crate::origin::{Credential, Origin};
-use crate::proxy::failure::{Failure, Resource};
-use crate::proxy::manifest_cache::Manifests;
-use crate::proxy::request::{ParsedRequest, RequestParser, Target};
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
+use crate::settings::Timeouts;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
+use failure::{Failure, Resource};
+use manifest_cache::Manifests;
 use outage::Repositories;
+use request::{ParsedRequest, RequestParser, Target};
 use tags::Tags;
 
 /// Maximum number of concurrent requests.

@@ -10,9 +10,9 @@ use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Access, Object};
 
 use crate::cache::document::{Document, LOCATOR};
-use crate::mirror::config::source::Kind;
-use crate::mirror::config::{ANY_REGISTRY, Config, ExtraConfig};
 use crate::origin::{Origin, split_hash};
+use crate::settings::source::Kind;
+use crate::settings::{ANY_REGISTRY, Config, ExtraConfig};
 
 /// Which origins of this node have scopes.
 #[derive(Debug, Default)]

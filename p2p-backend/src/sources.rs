@@ -26,16 +26,17 @@ use http::Uri;
 use nydus_scheduler::AuthKeys;
 use tokio::sync::Semaphore;
 
-use crate::mirror::config::source::{Kind, SourceConfig};
-use crate::mirror::metrics::{Metrics, ResponseLabels};
-use crate::mirror::{Config, PrepareError};
+use crate::counters::{Metrics, ResponseLabels};
+use crate::settings::source::{Kind, SourceConfig};
+use crate::settings::{Config, PrepareError};
 use crate::transfer::Driver;
-pub(crate) use client::{Account, FOLLOWED, S3_SCHEME};
-pub(crate) use failure::Failure;
-pub(crate) use listing::{Listed, Located};
 use request::Request;
 use resume::SentPrefixes;
 use source::Source;
+
+pub(crate) use client::{Account, FOLLOWED, S3_SCHEME};
+pub(crate) use failure::Failure;
+pub(crate) use listing::{Listed, Located};
 
 /// Maximum number of concurrent requests on each listener.
 const MAX_REQUESTS: usize = 1024;

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
-use nydus_scheduler::grid::{MAX_PIECES, Pieces};
+use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
 use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time, View};
 use tokio::sync::{Notify, Semaphore};
@@ -50,7 +50,7 @@ use crate::cache::documents::Documents;
 use crate::cache::store::Store;
 use crate::cluster::Node;
 use crate::cluster::identity::Identity;
-use crate::mirror::metrics::Metrics;
+use crate::counters::Metrics;
 use crate::scope::Scopes;
 use crate::status::names::Names;
 use inflight::{InflightPieces, Owner};
@@ -358,9 +358,4 @@ impl Driver {
         self.tasks.wait().await;
         self.store.close();
     }
-}
-
-/// Converts a piece index to the scheduler's type; none beyond the largest blob.
-pub(crate) fn narrow(piece: u64) -> Option<u32> {
-    u32::try_from(piece).ok().filter(|piece| *piece <= MAX_PIECES)
 }

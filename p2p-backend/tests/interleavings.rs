@@ -14,7 +14,7 @@ use sync::atomic::{AtomicUsize, Ordering};
 
 use inflight::{End, FetchGroup, Step};
 use pieces::{Claim, PIECE, PieceLookup, PieceSource, Sum, Table};
-use transfer::upstream::UpstreamError;
+use origin::error::UpstreamError;
 
 #[path = "../src/cache/inflight.rs"]
 #[expect(dead_code, reason = "what the table does not need is not tried here")]
@@ -27,8 +27,8 @@ mod sync {
     pub(super) use shuttle::sync::{Mutex, MutexGuard, atomic};
 }
 
-mod transfer {
-    pub(crate) mod upstream {
+mod origin {
+    pub(crate) mod error {
         /// Stub of the fetch error.
         #[derive(Debug)]
         pub(crate) struct UpstreamError;

@@ -12,16 +12,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nydus_rafs::Digest;
 use nydus_registry::{input, private};
-use tokio::sync::Notify;
-
-use crate::cache::store::Pin;
-use crate::cluster::SignedAttestation;
-use crate::cluster::identity::Identity;
-use crate::cluster::peer::{Peer, Signature};
-use crate::transfer::narrow;
 use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
 use nydus_scheduler::protocol::PieceAttestation;
+use tokio::sync::Notify;
+
+use super::narrow;
+use super::store::Pin;
+use crate::cluster::SignedAttestation;
+use crate::cluster::identity::Identity;
+use crate::cluster::peer::{Peer, Signature};
 
 const RECORD: u64 = 96;
 

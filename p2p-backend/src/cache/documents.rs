@@ -208,7 +208,7 @@ mod tests {
     use nydus_registry::space::Limits;
 
     use super::*;
-    use crate::mirror::metrics::Metrics;
+    use crate::counters::Metrics;
 
     fn open(dir: &std::path::Path) -> Documents {
         let limits = Limits { quota: Some(SHARE.0 * 8 * BLOCK), ..Limits::NONE };

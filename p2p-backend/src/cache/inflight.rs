@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use super::pieces::Sum;
 use super::sync::atomic::{AtomicUsize, Ordering};
 use super::sync::{Mutex, MutexGuard};
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
 
 /// With more ranges than this, the whole piece counts as demanded.
 const MAX_DEMANDS: usize = 16;

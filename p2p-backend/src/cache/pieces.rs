@@ -8,10 +8,11 @@
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
+use nydus_scheduler::Peer;
+
 use super::inflight::{End, FetchGroup, InflightPiece, PieceSubscription};
 use super::sync::{Mutex, MutexGuard};
-use crate::transfer::upstream::UpstreamError;
-use nydus_scheduler::Peer;
+use crate::origin::error::UpstreamError;
 
 pub(crate) use nydus_scheduler::grid::PIECE;
 pub(crate) use nydus_scheduler::protocol::Sum;

@@ -31,10 +31,11 @@ use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
 use super::lock;
 use super::pieces::{PIECE, Sum};
-use crate::mirror::metrics::Metrics;
+use crate::counters::Metrics;
+use room::Space;
+
 pub(crate) use retention::Retained;
 pub(crate) use room::Allocation;
-use room::Space;
 pub(crate) use upkeep::Condition;
 
 /// Why the cache cannot be opened.

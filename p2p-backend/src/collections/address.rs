@@ -16,7 +16,7 @@ use url::Url;
 
 use super::put::PutId;
 use super::{Caller, Collections, Error, spelling};
-use crate::mirror::config::canonical;
+use crate::settings::canonical;
 use crate::sources::{Located, S3_SCHEME, path};
 
 const MAIN: &str = "main";

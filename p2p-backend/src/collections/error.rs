@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::StatusCode;
 
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
 use crate::{proxy, sources};
 
 #[derive(Debug, Clone, thiserror::Error)]

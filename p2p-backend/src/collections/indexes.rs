@@ -22,7 +22,7 @@ use super::revisions::{among_members, is_due};
 use super::sums::SIGNATURE;
 use super::{Caller, Collections, Error};
 use crate::cache::document::Document;
-use crate::mirror::config::canonical;
+use crate::settings::canonical;
 
 /// For the home nodes of all layers of an image, while a pull waits.
 const URGENT: Duration = Duration::from_millis(170);

@@ -12,12 +12,12 @@ use nydus_registry::input;
 use nydus_registry::listener::{Connection, is_proxied};
 use url::Url;
 
-use super::PrepareError;
-use super::config::proxy::{ProxyConfig, Rule};
-use super::metrics::ResponseLabels;
 use crate::collections::Collections;
+use crate::counters::ResponseLabels;
 use crate::proxy::Proxy;
 use crate::proxy::prefixed::Prefixed;
+use crate::settings::PrepareError;
+use crate::settings::proxy::{ProxyConfig, Rule};
 use crate::sources::{Failure, Listener, Proxied, Sources, path};
 
 /// Sends a download through the cluster without a rule.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nydus_registry::listener::{AllowedHosts, HttpServer, Share};
 
-use super::ExtraConfig;
+use crate::settings::ExtraConfig;
 
 /// More than the limit of open requests, whose 503 sends a caller to the registry at once.
 const NODE: Share = Share { one_in: 4, most: 4096 };

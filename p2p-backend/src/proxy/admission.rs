@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::StatusCode;
 use nydus_registry::offload::Name;
 use nydus_scheduler::Authorization;
@@ -13,11 +14,10 @@ use nydus_scheduler::protocol::Urgency;
 use super::failure::Failure;
 use super::outage::ANONYMOUS_TOKEN;
 use super::{Proxy, lock};
-use crate::mirror::metrics::CheckLabel;
+use crate::counters::CheckLabel;
+use crate::origin::error::UpstreamError;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
-use crate::transfer::upstream::UpstreamError;
-use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);

@@ -9,22 +9,22 @@ use axum::response::Response;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
+use super::failure::Failure;
 use super::request::daemon;
 use super::{CONTENT_DIGEST, Proxy, etag, text};
 use crate::origin::Origin;
-use crate::proxy::failure::Failure;
+use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, begins};
 use crate::serve::{body, prefetch};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
-use crate::transfer::upstream::UpstreamError;
 use crate::transfer::verification::Verification;
-use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 
 impl Proxy {
     /// Answers a request for a blob of `size` bytes, whose caller another front end has admitted.

@@ -8,8 +8,8 @@ use axum::response::Response;
 use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
 
-use crate::proxy::request::Refused;
-use crate::transfer::upstream::{ErrorBody, UpstreamError};
+use super::request::Refused;
+use crate::origin::error::{ErrorBody, UpstreamError};
 
 /// Why a request is answered with an error.
 #[derive(Debug, thiserror::Error)]

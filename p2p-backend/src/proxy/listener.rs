@@ -119,7 +119,7 @@ mod tests {
     async fn only_stalled_caller_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let stall = crate::mirror::config::Timeouts::default().stall;
+        let stall = crate::settings::Timeouts::default().stall;
         let mut connection = StallGuard::new(listener.accept().await.unwrap().0, stall);
         let writing = tokio::spawn(async move {
             loop {

@@ -10,20 +10,21 @@ use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::registry::head::{is_page, length};
 use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 use serde::de::IgnoredAny;
 
 use super::admission::ContentRequest;
+use super::failure::Failure;
+use super::manifest_cache::{MAX_MANIFEST, Manifest};
 use super::outage::{ANONYMOUS_TOKEN, is_bearer};
+use super::request::ParsedRequest;
 use super::tags::{Descriptor, Resolution, TagKey, accepts};
 use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
-use crate::proxy::failure::Failure;
-use crate::proxy::manifest_cache::{MAX_MANIFEST, Manifest};
-use crate::proxy::request::ParsedRequest;
+use crate::origin::error::UpstreamError;
 use crate::transfer::upstream::consent::may_be_message;
-use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
-use nydus_registry::registry::head::{is_page, length};
+use crate::transfer::upstream::{Anonymous, Call};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");

@@ -16,9 +16,10 @@ use nydus_scheduler::{Access, Authorization};
 use super::failure::Failure;
 use super::request::{ParsedRequest, Target};
 use super::{Proxy, lock};
+use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::{Anonymous, UpstreamError};
+use crate::transfer::upstream::Anonymous;
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.

@@ -12,7 +12,7 @@ use http::{HeaderValue, Method, Uri};
 use super::request::RequestParser;
 use super::{CONTENT_DIGEST, Proxy};
 use crate::collections::{Caller, Collections};
-use crate::mirror::config::canonical;
+use crate::settings::canonical;
 use crate::sources::Listener;
 use crate::transfer::upstream::REGISTRY;
 

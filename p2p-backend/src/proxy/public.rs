@@ -17,7 +17,7 @@ use super::manifest_cache::Manifest;
 use super::request::{ParsedRequest, Target};
 use super::{ANY_MANIFEST, Proxy};
 use crate::cache::document::{Document, Head, seconds_since_1970};
-use crate::mirror::config::canonical;
+use crate::settings::canonical;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::{Anonymous, Call};
 

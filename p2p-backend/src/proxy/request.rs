@@ -7,21 +7,20 @@
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use nydus_rafs::Digest;
+use nydus_registry::offload;
+use nydus_registry::registry::MARK;
+use nydus_registry::registry::head::PRIORITY;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
 
-use crate::mirror::config::{ANY_REGISTRY, canonical};
 use crate::origin::{is_repo, may_be_public};
+use crate::serve::prefetch::VERIFIES;
+use crate::settings::{ANY_REGISTRY, canonical};
 use crate::transfer::upstream::{HOPS, REGISTRY};
-use nydus_registry::offload;
-use nydus_registry::registry::MARK;
-use nydus_registry::registry::head::PRIORITY;
 
 /// Requests bytes directly from the registry, after a verification failure.
 pub(crate) const NO_PEER: &str = "x-shoal-no-peer";
-/// Declares that the caller verifies data against its own digests, so wrong bytes cannot harm it.
-pub(crate) const VERIFIES: &str = "x-shoal-verifies";
 
 /// A longer chain of mirrors is a configuration error.
 const MAX_HOPS: usize = 8;

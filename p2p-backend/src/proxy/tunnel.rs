@@ -11,9 +11,10 @@ use nydus_registry::listener::Connection;
 use url::Url;
 
 use super::Proxy;
-use crate::proxy::failure::Failure;
-use crate::proxy::request::{Refused, hops};
-use crate::transfer::upstream::{HOPS, UpstreamError};
+use super::failure::Failure;
+use super::request::{Refused, hops};
+use crate::origin::error::UpstreamError;
+use crate::transfer::upstream::HOPS;
 
 impl Proxy {
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.

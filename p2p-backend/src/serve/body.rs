@@ -9,8 +9,8 @@ use futures::stream;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::origin::error::UpstreamError;
 use crate::transfer::blob_reader::BlobReader;
-use crate::transfer::upstream::UpstreamError;
 
 /// Waits for a reader's first bytes, at most for `limit`: an error before them can still become a status.
 pub(crate) async fn first_bytes(reader: &mut BlobReader, limit: Duration) -> Result<Option<Bytes>, Arc<UpstreamError>> {

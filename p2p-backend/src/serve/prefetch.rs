@@ -2,7 +2,8 @@
 
 use http::HeaderMap;
 
-use crate::proxy::request::VERIFIES;
+/// Declares that the caller verifies data against its own digests, so wrong bytes cannot harm it.
+pub(crate) const VERIFIES: &str = "x-shoal-verifies";
 
 /// `X-Dragonfly-Prefetch` decides, else the key `prefetch`. Our nydusd always sends that header, for Dragonfly's sake.
 pub(crate) fn is_wanted(headers: &HeaderMap, configured: bool) -> bool {

@@ -18,10 +18,10 @@ use url::Url;
 use super::Listener;
 use super::files::s3::{S3Key, region_of};
 use crate::cache::document::{Document, Head, MAX_BODY};
-use crate::mirror::PrepareError;
-use crate::mirror::config::source::{Lend, SourceConfig};
 use crate::origin::Credential;
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
+use crate::settings::PrepareError;
+use crate::settings::source::{Lend, SourceConfig};
 
 /// The headers of a source that its documents keep, and callers get.
 pub(super) const KEPT_HEADERS: [&str; 12] = [

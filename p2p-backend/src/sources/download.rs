@@ -21,13 +21,13 @@ use super::source::Source;
 use crate::cache::document::Document;
 use crate::cache::store::Pin;
 use crate::origin::Credential;
+use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, is_open_ended};
 use crate::serve::{body, prefetch};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
-use crate::transfer::upstream::UpstreamError;
 use crate::transfer::verification::Verification;
 
 /// A file that a caller may read.

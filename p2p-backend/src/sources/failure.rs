@@ -9,7 +9,7 @@ use http::{HeaderValue, StatusCode};
 
 use super::lookup::respond;
 use crate::cache::document::Document;
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Failure {

@@ -23,10 +23,11 @@ use super::request::Request;
 use super::source::Source;
 use crate::cache::document::Document;
 use crate::origin::Credential;
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
+use route::Route;
+
 pub(super) use file::resolve;
 pub(super) use listing::{describe, list, split};
-use route::Route;
 
 pub(super) const COMMIT: &str = "x-repo-commit";
 const ERROR_CODE: &str = "x-error-code";

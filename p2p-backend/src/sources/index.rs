@@ -35,8 +35,8 @@ use super::request::Request;
 use super::source::{Resolved, Source};
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
+use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
-use crate::transfer::upstream::UpstreamError;
 use crate::transfer::upstream::consent::{MAX_MESSAGE, is_message_type};
 use page::Format;
 

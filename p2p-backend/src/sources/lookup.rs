@@ -20,10 +20,10 @@ use super::failure::Failure;
 use super::source::Source;
 use crate::cache::document::{Document, seconds_since_1970};
 use crate::cache::lock;
-use crate::mirror::config::source::Kind;
-use crate::mirror::metrics::DocumentLabels;
+use crate::counters::DocumentLabels;
 use crate::origin::Credential;
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
+use crate::settings::source::Kind;
 
 /// How long a document that may change is fresh.
 const FRESH: Duration = Duration::from_secs(30);

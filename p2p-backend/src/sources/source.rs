@@ -12,10 +12,9 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::is_page_type;
-use nydus_scheduler::Access;
 use nydus_scheduler::port::Caller;
 use nydus_scheduler::wire::MAX_ORIGIN;
-use nydus_scheduler::{AuthKeys, Object};
+use nydus_scheduler::{Access, AuthKeys, Object};
 use url::Url;
 
 use super::client::{Outgoing, SourceClient};
@@ -25,15 +24,13 @@ use super::resume::SentPrefixes;
 use super::{files, hub, index, path};
 use crate::cache::document::{Document, LOCATOR};
 use crate::cache::lock;
-use crate::mirror::config::source::{Kind, SourceConfig};
-use crate::mirror::config::{AuthTtl, Timeouts};
-use crate::mirror::metrics::NameLabel;
-use crate::mirror::{Config, PrepareError};
-use crate::origin::Credential;
-use crate::origin::Origin;
+use crate::counters::NameLabel;
+use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, Origin};
+use crate::settings::source::{Kind, SourceConfig};
+use crate::settings::{AuthTtl, Config, PrepareError, Timeouts};
 use crate::status::names::MIN_SIZE;
 use crate::transfer::Driver;
-use crate::transfer::upstream::UpstreamError;
 use crate::transfer::upstream::source::{FileRead, FileReader};
 
 /// Beyond this many targets all are dropped, which costs a request for each file that is being read.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::names::{Key, MAX_BLOBS, MAX_NAMES, Name, key, shortened};
 use super::{RECENT, Status, host_name};
 use crate::cache::lock;
-use crate::mirror::metrics::{Metrics, SourceLabel};
+use crate::counters::{Metrics, SourceLabel};
 
 /// Of an encoded one.
 pub(super) const MAX_BYTES: usize = 3 << 20;

@@ -5,15 +5,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nydus_scheduler::{Event, Object};
 use tokio::time::{Instant, sleep};
 
 use super::Driver;
-use super::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
 
-pub(crate) const ABANDON_AFTER: Duration = Duration::from_secs(30);
 /// Looks for a caller within that time.
 const CHECKS: u32 = 30;
 

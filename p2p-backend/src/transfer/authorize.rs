@@ -14,13 +14,14 @@ use tokio::sync::oneshot;
 
 use super::context::{ENDLESS, FetchContext};
 use super::peer_requests::Arrived;
-use super::readers::Held;
-use super::readers::LocalReader;
-use super::upstream::{Call, UpstreamError};
-use super::{Driver, DriverState, narrow};
+use super::readers::{Held, LocalReader};
+use super::upstream::Call;
+use super::{Driver, DriverState};
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
+use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
+use crate::origin::error::UpstreamError;
 
 /// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);

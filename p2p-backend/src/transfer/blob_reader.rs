@@ -21,13 +21,13 @@ use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
-use super::upstream::UpstreamError;
 use super::verification::{Hasher, Rejection, Verification};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
-use crate::mirror::metrics::SourceLabel;
+use crate::counters::SourceLabel;
+use crate::origin::error::UpstreamError;
 
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;

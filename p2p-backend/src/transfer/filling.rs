@@ -12,11 +12,11 @@ use tokio::sync::Semaphore;
 
 use super::Driver;
 use super::context::FetchContext;
-use super::upstream::UpstreamError;
 use crate::cache::inflight::{End, Step};
 use crate::cache::lock;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
+use crate::origin::error::UpstreamError;
 
 /// The blobs that are being fetched whole in the background, two at a time.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::upstream::UpstreamError;
 use crate::cache::pieces::{Claim, PieceSource};
+use crate::origin::error::UpstreamError;
 
 /// The bytes of a piece that a peer has sent so far.
 pub(super) type Draft = Arc<Mutex<Vec<u8>>>;

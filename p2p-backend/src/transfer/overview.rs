@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use nydus_rafs::Digest;
+use nydus_registry::control::CachedBlob;
+use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 use nydus_scheduler::protocol::Urgency;
 
 use super::readers::LocalReader;
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
-use crate::mirror::metrics::SourceLabel;
-use nydus_registry::control::CachedBlob;
-use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
+use crate::counters::SourceLabel;
 
 fn standing(member: &Member) -> String {
     match member.standing {

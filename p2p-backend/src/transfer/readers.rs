@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{Failure, Order, Reader, ReaderId};
@@ -10,15 +11,14 @@ use nydus_scheduler::{Access, Event, Object, PieceState};
 use tokio::sync::oneshot;
 
 use super::context::FetchContext;
-use super::inflight::Entry;
-use super::inflight::Owner;
-use super::upstream::UpstreamError;
-use super::{Driver, DriverState, narrow};
+use super::inflight::{Entry, Owner};
+use super::{Driver, DriverState};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
+use crate::cache::narrow;
 use crate::cache::pieces::Claim;
 use crate::cache::store::Pin;
-use std::sync::atomic::Ordering;
+use crate::origin::error::UpstreamError;
 
 /// Pieces in flight, by number.
 pub(crate) type Held = Vec<(u64, PieceSubscription)>;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use nydus_registry::registry::head::{content_range, no_blob};
+use nydus_registry::registry::head::{content_range, length, no_blob};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{ReadEnd, ReadRequest, Upstream};
 use nydus_scheduler::protocol::Sum;
@@ -18,17 +18,16 @@ use tokio_util::sync::CancellationToken;
 use super::authorize::supported;
 use super::context::FetchContext;
 use super::filling::Fill;
-use super::inflight::Entry;
-use super::inflight::Owner;
+use super::inflight::{Entry, Owner};
 use super::storing::READERS_FIRST;
-use super::upstream::{Answer, Call, UpstreamError};
+use super::upstream::{Answer, Call};
 use super::{Driver, DriverState};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 use crate::origin::Origin;
-use nydus_registry::registry::head::length;
+use crate::origin::error::UpstreamError;
 
 /// Progress is reported to the scheduler after this many bytes.
 const STEP: u64 = 64 << 10;

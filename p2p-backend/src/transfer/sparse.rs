@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::ReadEnd;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Driver;
 use super::context::FetchContext;
 use super::registry_reads::{Body, Transfer};
-use super::upstream::UpstreamError;
-use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::time::Instant;
+use crate::origin::error::UpstreamError;
 
 /// Fewer bytes at either end of a piece are not worth a separate request.
 const MIN_REMAINDER: u64 = 64 << 10;

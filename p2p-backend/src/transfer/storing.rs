@@ -12,12 +12,12 @@ use nydus_scheduler::{Event, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer_requests::Arrived;
-use super::{Driver, DriverState, narrow};
+use super::{Driver, DriverState};
 use crate::cache::blob::Verdict;
 use crate::cache::inflight::FetchGroup;
-use crate::cache::lock;
 use crate::cache::pieces::{Claim, PieceSource};
 use crate::cache::store::Pin;
+use crate::cache::{lock, narrow};
 use crate::cluster::SignedAttestation;
 
 /// A piece is written this long after its last bytes: on a busy machine the write would delay its readers.

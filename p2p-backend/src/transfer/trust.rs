@@ -4,7 +4,8 @@ use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::Pieces;
 
-use super::{Driver, DriverState, narrow};
+use super::{Driver, DriverState};
+use crate::cache::narrow;
 use crate::cache::store::Pin;
 
 impl Driver {

@@ -10,7 +10,8 @@ use nydus_scheduler::{Event, Object};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-use super::{Driver, narrow};
+use super::Driver;
+use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::{Condition, Loss};
 

@@ -7,7 +7,6 @@
 
 mod answer;
 pub(crate) mod consent;
-mod error;
 mod link;
 mod probe;
 pub(crate) mod source;
@@ -24,28 +23,27 @@ use bytes::Bytes;
 use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
 use http::{HeaderName, HeaderValue, Method};
 use nydus_rafs::Digest;
-use nydus_registry::input;
-use nydus_registry::registry::head::no_blob;
+use nydus_registry::credentials::Credential;
+use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::registry::head::{CONFIRM, length, no_blob};
+use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use nydus_scheduler::port::Upstream;
 
 use crate::cache::store::Store;
-use crate::mirror::config::{ANY_REGISTRY, Account, Config, ExtraConfig, canonical};
-use crate::mirror::metrics::{Metrics, NameLabel, SourceLabel};
-use crate::origin::{self, Origin};
+use crate::counters::{Metrics, NameLabel, SourceLabel};
+use crate::origin;
+use crate::origin::Origin;
+use crate::origin::error::UpstreamError;
 use crate::scope::Scopes;
+use crate::settings::{ANY_REGISTRY, Config, ExtraConfig, PrepareError, canonical};
 use answer::{Source, partial};
 use link::{Link, Received};
-use nydus_registry::credentials::Credential;
-use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
-use nydus_registry::registry::head::{CONFIRM, length};
-use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use spool::{Spool, Spools};
 use stream::Streams;
 use unlisted::Unlisted;
 
 pub(crate) use answer::Answer;
-pub use error::PrepareError;
-pub(crate) use error::{ErrorBody, UpstreamError};
+
 pub(crate) use probe::Anonymous;
 
 /// Names the registry that a request is for.
@@ -500,13 +498,5 @@ impl Upstreams {
             (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
             (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
         }
-    }
-}
-
-impl Account {
-    fn credential(&self) -> std::io::Result<Credential> {
-        let text = input::read_text(&self.password_file, input::MAX_CONFIG)?;
-        let password = text.lines().next().unwrap_or_default().to_owned();
-        Ok(Credential::Basic { user: self.username.clone(), password })
     }
 }

@@ -11,11 +11,11 @@ use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Event, Object};
 use tokio_util::sync::CancellationToken;
 
-use super::{Driver, narrow};
+use super::Driver;
 use crate::cache::hash::WholeHash;
-use crate::cache::lock;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
+use crate::cache::{lock, narrow};
 
 /// How long a new caller waits for the check of a refuted blob; less than any client waits for headers.
 const MAX_WAIT: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use super::*;
 use crate::cache::index::Index;
 use crate::cache::inflight::{End, FetchGroup, Step};
 use crate::cache::pieces::PieceLookup;
-use crate::transfer::upstream::UpstreamError;
+use crate::origin::error::UpstreamError;
 
 const SIZE: u64 = 3 * PIECE + 100;
 

@@ -10,9 +10,10 @@ use nydus_registry::http::Body;
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_scheduler::port::Upstream;
 
+use super::Call;
 use super::spool::Spool;
 use super::stream::Part;
-use super::{Call, UpstreamError};
+use crate::origin::error::UpstreamError;
 
 /// A successful answer; [`Upstreams::next`](super::Upstreams::next) gives its body.
 #[derive(Debug)]

@@ -4,11 +4,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use nydus_registry::registry::Client;
 use prometheus_client::metrics::counter::Counter;
 
-use super::UpstreamError;
 use super::source::FileReader;
-use nydus_registry::registry::Client;
+use crate::origin::error::UpstreamError;
 
 /// Backoff for an unreachable mirror.
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);

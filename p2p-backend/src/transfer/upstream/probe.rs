@@ -10,7 +10,8 @@ use nydus_scheduler::port::Upstream;
 
 use super::consent::{Consent, is_message};
 use super::link::Link;
-use super::{Call, UpstreamError, Upstreams};
+use super::{Call, Upstreams};
+use crate::origin::error::UpstreamError;
 
 /// The registry's answer to a caller without an account.
 pub(crate) enum Anonymous {

@@ -10,7 +10,8 @@ use nydus_registry::registry::Client;
 use nydus_scheduler::Object;
 use nydus_scheduler::port::Upstream;
 
-use super::{Call, UpstreamError, Upstreams};
+use super::{Call, Upstreams};
+use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
 
 /// The least timeout for the headers of a source: an index may be a cache that fetches a file before it answers.

@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::UpstreamError;
 use crate::cache::lock;
 use crate::cache::store::{Allocation, Store};
+use crate::origin::error::UpstreamError;
 
 /// How long an idle file is kept.
 const IDLE: Duration = Duration::from_secs(60);

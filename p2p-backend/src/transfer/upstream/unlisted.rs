@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nydus_registry::http::Pools;
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
 
-use super::UpstreamError;
 use super::link::Link;
+use crate::origin::error::UpstreamError;
 use crate::origin::may_be_public;
 
 const MAX_LINKS: usize = 64;

@@ -3,10 +3,11 @@
 //! An unknown key is an error: a misspelt quota must not be found when the disk is full.
 //! [`Config::load`] returns validated values; the rest of the mirror parses no configuration text.
 
+pub(crate) mod dragonfly;
 mod extra;
 pub(crate) mod proxy;
 pub(crate) mod source;
-pub(super) mod warnings;
+pub(crate) mod warnings;
 mod written;
 
 use std::collections::BTreeSet;
@@ -14,18 +15,18 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_registry::credentials::Credential;
+use nydus_registry::http::Reach;
+use nydus_registry::input;
+use nydus_registry::registry::RegistryError;
+use nydus_registry::text::{from_toml, report, without_userinfo};
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
 use crate::cluster;
 use crate::quantity::duration;
-use nydus_registry::http::Reach;
-use nydus_registry::input;
-use nydus_registry::text::{from_toml, report, without_userinfo};
 use written::{WrittenConfig, WrittenTimeouts};
 
-pub use crate::compat::mirror_config::*;
-pub use crate::quantity::parse_size;
 pub use extra::ExtraConfig;
 
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
@@ -176,6 +177,14 @@ pub struct Account {
     pub password_file: PathBuf,
 }
 
+impl Account {
+    pub(crate) fn credential(&self) -> std::io::Result<Credential> {
+        let text = input::read_text(&self.password_file, input::MAX_CONFIG)?;
+        let password = text.lines().next().unwrap_or_default().to_owned();
+        Ok(Credential::Basic { user: self.username.clone(), password })
+    }
+}
+
 impl std::fmt::Debug for Account {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Account").field("username", &self.username).finish_non_exhaustive()
@@ -315,6 +324,15 @@ impl Config {
         self.log_level = crate::compat::log_targets::with_moved_targets(&self.log_level);
         Ok(self)
     }
+
+    /// Returns `log_level` as the filter to install.
+    ///
+    /// The gossip libraries warn of what any restart of a peer causes, so they log only from `debug` on, or by name.
+    pub fn log_filter(&self) -> String {
+        let verbose = self.log_level.split(',').any(|directive| matches!(directive.trim(), "debug" | "trace"));
+        let libraries = if verbose { "libp2p_swarm=warn" } else { "libp2p=off,yamux=off,multistream_select=off" };
+        format!("{libraries},{}", self.log_level)
+    }
 }
 
 fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
@@ -356,6 +374,29 @@ fn some_url<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Url>, D::Error>
     url(from).map(Some)
 }
 
+/// Why an upstream cannot be set up from the configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum PrepareError {
+    /// The password file of an account cannot be used.
+    #[error("password_file of {of}: {}: {source}", path.display())]
+    Password {
+        /// The entry.
+        of: String,
+        /// The file.
+        path: PathBuf,
+        /// The OS error.
+        source: std::io::Error,
+    },
+    /// The client cannot be built: invalid certificates or host name.
+    #[error("{of}: {source}")]
+    Client {
+        /// The entry.
+        of: String,
+        /// The cause.
+        source: RegistryError,
+    },
+}
+
 #[cfg(test)]
 mod tests {
     use nydus_registry::registry::WHOLE_BLOB;
@@ -369,7 +410,7 @@ mod tests {
 
     #[test]
     fn sample_matches_defaults_and_lists_every_key() {
-        let text = include_str!("../../../config/nydus-p2p.toml");
+        let text = include_str!("../../config/nydus-p2p.toml");
         let sample = parse(text).unwrap();
         assert_eq!(format!("{sample:?}"), format!("{:?}", Config::default().checked().unwrap()));
         // The commented examples must load too.
@@ -482,6 +523,19 @@ mod tests {
         assert_eq!(config.registries[0].url.as_ref().unwrap().as_str(), "https://registry-1.docker.io/");
         for name in ["index.docker.io", "registry-1.docker.io", "Docker.IO"] {
             assert_eq!(canonical(name), "docker.io");
+        }
+    }
+
+    #[test]
+    fn gossip_libraries_log_only_on_request() {
+        use tracing_subscriber::layer::SubscriberExt as _;
+        for (level, logs) in
+            [("info", false), ("debug", true), ("info,libp2p_gossipsub=warn", true), ("libp2p=warn", true)]
+        {
+            let filter = Config { log_level: level.into(), ..Config::default() }.log_filter();
+            let subscriber = tracing_subscriber::registry().with(tracing_subscriber::EnvFilter::new(filter));
+            let warns = || tracing::enabled!(target: "libp2p_gossipsub::behaviour", tracing::Level::WARN);
+            assert_eq!(tracing::subscriber::with_default(subscriber, warns), logs, "{level}");
         }
     }
 }

@@ -12,8 +12,7 @@ use serde_json::Value;
 use toml::Table;
 use url::Url;
 
-use super::config::canonical;
-use super::{Config, ConfigError, ExtraConfig};
+use super::{Config, ConfigError, ExtraConfig, canonical};
 
 const PASSWORD_FILE: &str = "/etc/nydus/proxy.password";
 const SECTIONS: [&str; 6] = ["proxy", "download", "upload", "storage", "host", "gc"];
@@ -33,7 +32,7 @@ pub fn from_dragonfly(path: &Path) -> Result<String, ConfigError> {
     translate(&text.map_err(|source| ConfigError::Read { path: path.to_owned(), source })?, path)
 }
 
-pub(super) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
+pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
     let wrong = |reason: String| ConfigError::Value { key: path.display().to_string(), reason };
     // The parser's message quotes lines, which may hold a password.
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {

@@ -213,7 +213,7 @@ mod tests {
         assert!(text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"), "{text}");
         assert!(text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"), "{text}");
         assert!(text.contains("nydus_p2p_disk_usage_bytes 0"), "{text}");
-        let document = include_str!("../../../docs/METRICS.md");
+        let document = include_str!("../../docs/METRICS.md");
         let types = text.lines().filter(|line| line.starts_with("# TYPE"));
         for line in types {
             let name = line.split(' ').nth(2).unwrap();

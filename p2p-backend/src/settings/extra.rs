@@ -10,11 +10,12 @@ use nydus_registry::space::{Limits, Share};
 use nydus_registry::text::{from_toml, without_userinfo};
 use serde::Deserialize;
 
-use super::ConfigError;
 use super::proxy::ProxyConfig;
-use super::source::{self, SourceConfig};
+use super::source::SourceConfig;
 use super::written::WrittenTimeouts;
-use crate::transfer::abandonment::ABANDON_AFTER;
+use super::{ConfigError, source};
+
+const ABANDON_AFTER: Duration = Duration::from_secs(30);
 
 /// More settings from the same file. Adding them to [`Config`](super::Config) would break programs that build it with struct literals.
 #[derive(Debug, Clone)]
@@ -62,7 +63,7 @@ impl ExtraConfig {
         Self::parse(&text, path)
     }
 
-    pub(in crate::mirror) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         #[derive(Deserialize)]
         struct File {
             #[serde(default)]

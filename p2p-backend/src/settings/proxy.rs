@@ -97,7 +97,7 @@ impl Rule {
 mod tests {
     use std::path::Path;
 
-    use crate::mirror::ExtraConfig;
+    use crate::settings::ExtraConfig;
 
     fn rewritten(rule: &str) -> Result<Option<String>, String> {
         let extra = ExtraConfig::parse(&format!("[[proxy.rule]]\n{rule}"), Path::new("x"));

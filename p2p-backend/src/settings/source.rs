@@ -114,7 +114,7 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
 mod tests {
     use std::path::Path;
 
-    use crate::mirror::ExtraConfig;
+    use crate::settings::ExtraConfig;
 
     fn url_of(name: &str, kind: &str, url: &str, more: &str) -> Result<String, String> {
         let text = format!("[[source]]\nname = {name:?}\nkind = {kind:?}\nurl = {url:?}\n{more}");

@@ -4,32 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
-
 use nydus_registry::http::HttpError;
 use nydus_registry::registry::{Refusal, RegistryError};
-
-/// Why an upstream cannot be set up from the configuration.
-#[derive(Debug, thiserror::Error)]
-pub enum PrepareError {
-    /// The password file of an account cannot be used.
-    #[error("password_file of {of}: {}: {source}", path.display())]
-    Password {
-        /// The entry.
-        of: String,
-        /// The file.
-        path: std::path::PathBuf,
-        /// The OS error.
-        source: std::io::Error,
-    },
-    /// The client cannot be built: invalid certificates or host name.
-    #[error("{of}: {source}")]
-    Client {
-        /// The entry.
-        of: String,
-        /// The cause.
-        source: RegistryError,
-    },
-}
 
 /// The body of an upstream's error response.
 #[derive(Debug, PartialEq, Eq)]
@@ -129,17 +105,17 @@ impl UpstreamError {
     }
 
     /// Whether it concerns the upstream's health, so that an operator can act.
-    pub(super) fn is_upstream_fault(&self) -> bool {
+    pub(crate) fn is_upstream_fault(&self) -> bool {
         !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Entangled)
     }
 
     /// Whether the upstream is unreachable or timed out.
-    pub(super) fn is_outage(&self) -> bool {
+    pub(crate) fn is_outage(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Silent { .. })
     }
 
     /// Returns the suggested fix; begins with `; ` or is empty.
-    pub(super) fn advice(&self) -> &'static str {
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::Unreachable { source: HttpError::Untrusted { .. }, .. } => {
                 "; add its CA certificate to its `ca_files`"
