@@ -31,7 +31,7 @@ use nydus_scheduler::AuthKeys;
 
 use crate::origin::Credential;
 use crate::proxy::Proxy;
-use crate::settings::{Config, ExtraConfig};
+use crate::settings::Settings;
 use crate::sources::{Listener, Sources};
 use crate::transfer::Driver;
 
@@ -109,8 +109,7 @@ impl Progress {
 impl Collections {
     /// Call it before the driver starts, which would evict what the ledger retains.
     pub(crate) async fn new(
-        config: &Config,
-        extra: &ExtraConfig,
+        settings: &Settings,
         mut listen: SocketAddr,
         keys: AuthKeys,
         proxy: &Arc<Proxy>,
@@ -127,9 +126,9 @@ impl Collections {
             sources: sources.clone(),
             keys,
             listen,
-            stall: config.timeouts.stall,
-            trusts_sums: extra.trust_peer_sums,
-            weights: extra.sources.iter().map(|source| (source.name.clone(), source.weights.clone())).collect(),
+            stall: settings.timeouts.stall,
+            trusts_sums: settings.trust_peer_sums,
+            weights: settings.sources.iter().map(|source| (source.name.clone(), source.weights.clone())).collect(),
             listings: Mutex::default(),
             logins: Default::default(),
             revisions: Default::default(),

@@ -35,8 +35,8 @@ use crate::proxy::Proxy;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
-use crate::settings::dragonfly;
 use crate::settings::warnings::warnings;
+use crate::settings::{Settings, TimeLimits, dragonfly};
 use crate::sources::{Account, Listener, Sources};
 use crate::status::Status;
 use crate::transfer::Driver;
@@ -130,11 +130,12 @@ impl Mirror {
 
     /// Like [`Mirror::check`], with the settings that [`Config`] does not hold.
     pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
-        Upstreams::new(config, extra, String::new(), Arc::new(Metrics::new()), None)?;
-        extra.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
-        Password::read(&extra.proxy)?;
-        if let Some(section) = &config.swarm {
-            Bound::check(section, &config.data_dir)?;
+        let settings = Settings::new(config.clone(), extra.clone());
+        Upstreams::new(&settings, String::new(), Arc::new(Metrics::new()), None)?;
+        settings.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
+        Password::read(&settings.proxy)?;
+        if let Some(section) = &settings.swarm {
+            Bound::check(section, &settings.data_dir)?;
         }
         Ok(())
     }
@@ -146,44 +147,49 @@ impl Mirror {
 
     /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
     pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
+        let settings = Settings::new(config, extra);
         let metrics = Arc::new(Metrics::new());
-        let limits = space::Limits { quota: Some(config.quota), ..extra.limits };
-        let (dir, for_store) = (config.data_dir.clone(), metrics.clone());
+        let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
+        let (dir, for_store) = (settings.data_dir.clone(), metrics.clone());
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
-        let store =
-            store.map_err(|join| StoreError::Io { path: config.data_dir.clone(), source: std::io::Error::other(join) });
+        let store = store
+            .map_err(|join| StoreError::Io { path: settings.data_dir.clone(), source: std::io::Error::other(join) });
         let store = store??;
         let (mut secret, mut id) = ([0; 32], [0; 8]);
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
-        let id = hex::encode(id) + if config.swarm.is_some() { CLUSTER_HOP } else { "" };
-        let upstreams = Upstreams::new(&config, &extra, id.clone(), metrics.clone(), Some(store.clone()))?;
-        let swarm = match config.swarm.clone() {
-            Some(section) => Some(Bound::bind(section, &config.data_dir).await?),
+        let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
+        let upstreams = Upstreams::new(&settings, id.clone(), metrics.clone(), Some(store.clone()))?;
+        let swarm = match settings.swarm.clone() {
+            Some(section) => Some(Bound::bind(section, &settings.data_dir).await?),
             None => None,
         };
-        let control = Control::bind(&config.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
-        let section = config.swarm.clone().unwrap_or_default();
-        let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
-        let registries = config.registries.iter().map(|registry| registry.name.clone());
-        let sources =
-            extra.sources.iter().map(|source| &*source.name).chain([collections::PUT_SOURCE]).map(Origin::upstream_of);
-        let settings = nydus_scheduler::Config {
-            grant: config.rights.grant,
-            public: config.rights.public,
-            grace: config.rights.grace,
+        let control = Control::bind(&settings.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
+        let section = settings.swarm.clone().unwrap_or_default();
+        let lent = settings.registries.iter().filter(|registry| registry.lend.is_some());
+        let registries = settings.registries.iter().map(|registry| registry.name.clone());
+        let sources = settings
+            .sources
+            .iter()
+            .map(|source| &*source.name)
+            .chain([collections::PUT_SOURCE])
+            .map(Origin::upstream_of);
+        let decisions = nydus_scheduler::Config {
+            grant: settings.rights.grant,
+            public: settings.rights.public,
+            grace: settings.rights.grace,
             lent: lent.map(|registry| registry.name.clone()).collect(),
-            mirrors: config.mirrors.iter().map(|mirror| mirror.trusted).collect(),
+            mirrors: settings.mirrors.iter().map(|mirror| mirror.trusted).collect(),
             ..section.decisions(registries.chain(sources).collect())
         };
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
-        let driver = Driver::new(identity, settings, store, upstreams, metrics, Limits::new(&section));
+        let driver = Driver::new(identity, decisions, store, upstreams, metrics, Limits::new(&section));
         let parser = RequestParser {
-            registries: config.registries.iter().map(|registry| registry.name.clone()).collect(),
-            default_registry: Some(config.default_registry.clone()).filter(|name| !name.is_empty()),
+            registries: settings.registries.iter().map(|registry| registry.name.clone()).collect(),
+            default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
             id,
         };
-        let auth_file = AuthCacheFile::new(&config.data_dir);
+        let auth_file = AuthCacheFile::new(&settings.data_dir);
         let (kept, loading) = (auth_file.clone(), driver.clone());
         let load = move || {
             loading.documents.load();
@@ -197,31 +203,33 @@ impl Mirror {
         let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
         let keys = AuthKeys(secret);
         driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
-        let server = Proxy::new(parser, driver.clone(), keys, &config.timeouts, config.prefetch);
-        let sources = Sources::new(&config, &extra.sources, &driver, keys)?;
-        let pod_listener = match extra.pod_listen {
+        let server = Proxy::new(parser, driver.clone(), keys, &settings.timeouts, settings.prefetch);
+        let sources = Sources::new(&settings, &driver, keys)?;
+        let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
         };
         let listeners = [
-            listen("listen", config.listen).await?,
-            listen("health_listen", config.health_listen).await?,
-            listen("metrics_listen", config.metrics_listen).await?,
+            listen("listen", settings.listen).await?,
+            listen("health_listen", settings.health_listen).await?,
+            listen("metrics_listen", settings.metrics_listen).await?,
         ];
-        let health =
-            Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
-        let collections = Collections::new(&config, &extra, health.listen, keys, &server, &sources).await;
-        let config::Timeouts { drain, stall, .. } = config.timeouts;
-        let (rules, password) = (extra.proxy.rules.clone(), Password::read(&extra.proxy)?);
+        let health = Health {
+            listen: listeners[0].local_addr().unwrap_or(settings.listen),
+            data_dir: settings.data_dir.clone(),
+        };
+        let collections = Collections::new(&settings, health.listen, keys, &server, &sources).await;
+        let TimeLimits { drain, stall, .. } = settings.timeouts;
+        let (rules, password) = (settings.proxy.rules.clone(), Password::read(&settings.proxy)?);
         Ok(Self {
             status: Status::new(&server),
             front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
-            shows_private_names: extra.show_private_names,
-            warnings: warnings(&config, &extra),
+            shows_private_names: settings.show_private_names,
+            warnings: warnings(&settings),
             health,
             listeners,
             pod_listener,
-            servers: listeners::servers(&extra),
+            servers: listeners::servers(&settings),
             driver,
             keys,
             drain,

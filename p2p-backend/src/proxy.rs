@@ -38,7 +38,7 @@ use crate::counters::{Metrics, ResponseLabels};
 use crate::origin::{Credential, Origin};
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
-use crate::settings::Timeouts;
+use crate::settings::TimeLimits;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
@@ -91,7 +91,7 @@ impl Proxy {
         parser: RequestParser,
         driver: Arc<Driver>,
         keys: AuthKeys,
-        timeouts: &Timeouts,
+        timeouts: &TimeLimits,
         prefetch: bool,
     ) -> Arc<Self> {
         Arc::new(Self {

@@ -12,7 +12,7 @@ use nydus_scheduler::{Access, Object};
 use crate::cache::document::{Document, LOCATOR};
 use crate::origin::{Origin, split_hash};
 use crate::settings::source::Kind;
-use crate::settings::{ANY_REGISTRY, Config, ExtraConfig};
+use crate::settings::{ANY_REGISTRY, Settings};
 
 /// Which origins of this node have scopes.
 #[derive(Debug, Default)]
@@ -23,10 +23,10 @@ pub(crate) struct Scopes {
 }
 
 impl Scopes {
-    pub(crate) fn new(config: &Config, extra: &ExtraConfig) -> Self {
-        let mut registries: BTreeSet<String> = config.registries.iter().map(|entry| entry.name.clone()).collect();
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let mut registries: BTreeSet<String> = settings.registries.iter().map(|entry| entry.name.clone()).collect();
         let admits_any = registries.remove(ANY_REGISTRY);
-        let indexes = extra.sources.iter().filter(|source| source.kind == Kind::PyPi);
+        let indexes = settings.sources.iter().filter(|source| source.kind == Kind::PyPi);
         Self { registries, admits_any, indexes: indexes.map(|source| source.name.clone()).collect() }
     }
 

@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 
 use crate::counters::{Metrics, ResponseLabels};
 use crate::settings::source::{Kind, SourceConfig};
-use crate::settings::{Config, PrepareError};
+use crate::settings::{PrepareError, Settings};
 use crate::transfer::Driver;
 use request::Request;
 use resume::SentPrefixes;
@@ -80,15 +80,10 @@ fn route(path: &str) -> Option<((&'static str, Kind), &str, &str)> {
 
 impl Sources {
     /// Blocks briefly.
-    pub(crate) fn new(
-        config: &Config,
-        sources: &[SourceConfig],
-        driver: &Arc<Driver>,
-        keys: AuthKeys,
-    ) -> Result<Arc<Self>, PrepareError> {
-        let sent = Arc::new(SentPrefixes::load(&config.data_dir));
-        let source = |entry: &SourceConfig| Source::new(entry, config, driver, keys, &sent);
-        let all = sources.iter().map(source).collect::<Result<_, _>>()?;
+    pub(crate) fn new(settings: &Settings, driver: &Arc<Driver>, keys: AuthKeys) -> Result<Arc<Self>, PrepareError> {
+        let sent = Arc::new(SentPrefixes::load(&settings.data_dir));
+        let source = |entry: &SourceConfig| Source::new(entry, settings, driver, keys, &sent);
+        let all = settings.sources.iter().map(source).collect::<Result<_, _>>()?;
         Ok(Arc::new(Self {
             all,
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nydus_registry::listener::{AllowedHosts, HttpServer, Share};
 
-use crate::settings::ExtraConfig;
+use crate::settings::Settings;
 
 /// More than the limit of open requests, whose 503 sends a caller to the registry at once.
 const NODE: Share = Share { one_in: 4, most: 4096 };
@@ -19,10 +19,10 @@ const PODS: Share = Share { one_in: 16, most: 1000 };
 const SILENCE: Duration = Duration::from_secs(600);
 
 /// Returns the servers of `listen`, `health_listen`, `metrics_listen` and `pod_listen`.
-pub(super) fn servers(extra: &ExtraConfig) -> [HttpServer; 4] {
-    let hosts = AllowedHosts { key: "allowed_hosts", names: extra.allowed_hosts.clone() };
+pub(super) fn servers(settings: &Settings) -> [HttpServer; 4] {
+    let hosts = AllowedHosts { key: "allowed_hosts", names: settings.allowed_hosts.clone() };
     // The check of the caller and the read may each wait that long.
-    let silence = SILENCE.max(2 * extra.whole_blob);
+    let silence = SILENCE.max(2 * settings.timeouts.whole_blob);
     let server = |key, local, remote| HttpServer { key, local, remote, silence, hosts: hosts.clone() };
     [
         server("listen", NODE, OTHER_MACHINES),

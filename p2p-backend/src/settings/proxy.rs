@@ -97,12 +97,19 @@ impl Rule {
 mod tests {
     use std::path::Path;
 
-    use crate::settings::ExtraConfig;
+    use crate::settings::Settings;
 
     fn rewritten(rule: &str) -> Result<Option<String>, String> {
-        let extra = ExtraConfig::parse(&format!("[[proxy.rule]]\n{rule}"), Path::new("x"));
-        let (extra, url) = (extra.map_err(|error| error.to_string())?, "http://a.example/b/c?d=1".parse().unwrap());
-        Ok(extra.proxy.rules.iter().find(|rule| rule.matches(&url)).and_then(|it| it.rewrite(&url)).map(String::from))
+        let settings = Settings::parse(&format!("[[proxy.rule]]\n{rule}"), Path::new("x"));
+        let (settings, url) =
+            (settings.map_err(|error| error.to_string())?, "http://a.example/b/c?d=1".parse().unwrap());
+        Ok(settings
+            .proxy
+            .rules
+            .iter()
+            .find(|rule| rule.matches(&url))
+            .and_then(|it| it.rewrite(&url))
+            .map(String::from))
     }
 
     #[test]

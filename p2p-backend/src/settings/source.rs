@@ -114,12 +114,12 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
 mod tests {
     use std::path::Path;
 
-    use crate::settings::ExtraConfig;
+    use crate::settings::Settings;
 
     fn url_of(name: &str, kind: &str, url: &str, more: &str) -> Result<String, String> {
         let text = format!("[[source]]\nname = {name:?}\nkind = {kind:?}\nurl = {url:?}\n{more}");
-        let extra = ExtraConfig::parse(&text, Path::new("x")).map_err(|error| error.to_string())?;
-        Ok(extra.sources[0].url().unwrap().into())
+        let settings = Settings::parse(&text, Path::new("x")).map_err(|error| error.to_string())?;
+        Ok(settings.sources[0].url().unwrap().into())
     }
 
     #[test]

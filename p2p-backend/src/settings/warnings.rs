@@ -1,13 +1,13 @@
 //! The settings that weaken a protection of docs/SECURITY.md, or that have no effect.
 
 use super::source::Kind;
-use super::{ANY_REGISTRY, Config, ExtraConfig};
+use super::{ANY_REGISTRY, Settings};
 
 /// Returns a line for the log about each.
-pub(crate) fn warnings(config: &Config, extra: &ExtraConfig) -> Vec<String> {
-    let mirrors = config.mirrors.iter().filter(|it| it.skip_verify).map(|it| it.url.origin().ascii_serialization());
-    let registries = config.registries.iter().filter(|it| it.skip_verify).map(|it| it.name.clone());
-    let sources = extra.sources.iter().filter(|it| it.skip_verify).map(|it| format!("source {}", it.name));
+pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
+    let mirrors = settings.mirrors.iter().filter(|it| it.skip_verify).map(|it| it.url.origin().ascii_serialization());
+    let registries = settings.registries.iter().filter(|it| it.skip_verify).map(|it| it.name.clone());
+    let sources = settings.sources.iter().filter(|it| it.skip_verify).map(|it| format!("source {}", it.name));
     let unverified = |name| {
         format!(
             "certificates are NOT verified for {name} and the hosts that it redirects to; use ca_files instead of skip_verify"
@@ -15,22 +15,22 @@ pub(crate) fn warnings(config: &Config, extra: &ExtraConfig) -> Vec<String> {
     };
     let mut lines: Vec<String> = mirrors.chain(registries).chain(sources).map(unverified).collect();
     let lends =
-        config.registries.iter().any(|it| it.lend.is_some()) || extra.sources.iter().any(|it| it.lend.is_some());
+        settings.registries.iter().any(|it| it.lend.is_some()) || settings.sources.iter().any(|it| it.lend.is_some());
     let others = [
         (
-            config.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
+            settings.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
             "with the registry `*`, a caller can have the nodes read and cache from any public host, which evicts other data; list the registries instead",
         ),
         (
-            config.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
+            settings.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
             "swarm.tls is off: whatever is on the path between nodes can read private blobs, and act as a member",
         ),
         (
-            lends && !config.listen.ip().is_loopback() && extra.proxy.username.is_none(),
+            lends && !settings.listen.ip().is_loopback() && settings.proxy.username.is_none(),
             "any machine that reaches `listen` reads with the lent account; set proxy.username and proxy.password_file",
         ),
         (
-            !extra.proxy.rules.is_empty() && !extra.sources.iter().any(|source| source.kind == Kind::Files),
+            !settings.proxy.rules.is_empty() && !settings.sources.iter().any(|source| source.kind == Kind::Files),
             "proxy rules apply only to configured hosts, and no file server is; add a [[source]] with kind = \"files\" for each",
         ),
     ];
@@ -43,12 +43,13 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::settings::{Config, ExtraConfig};
 
     #[test]
     fn each_weakening_gets_one_line() {
         let of = |text: &str| {
             let config = Config::parse(text, Path::new("x")).unwrap().checked().unwrap();
-            warnings(&config, &ExtraConfig::parse(text, Path::new("x")).unwrap())
+            warnings(&Settings::new(config, ExtraConfig::parse(text, Path::new("x")).unwrap()))
         };
         let lent = "listen = '0.0.0.0:1'\n[[registry]]\nname = 'r'\nlend = { username = 'u', password_file = '/p' }\n";
         for (text, expected) in [

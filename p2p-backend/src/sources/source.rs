@@ -28,7 +28,7 @@ use crate::counters::NameLabel;
 use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
 use crate::settings::source::{Kind, SourceConfig};
-use crate::settings::{AuthTtl, Config, PrepareError, Timeouts};
+use crate::settings::{AuthTtl, PrepareError, Settings, TimeLimits};
 use crate::status::names::MIN_SIZE;
 use crate::transfer::Driver;
 use crate::transfer::upstream::source::{FileRead, FileReader};
@@ -45,7 +45,7 @@ pub(super) struct Source {
     pub(super) client: SourceClient,
     pub(super) driver: Arc<Driver>,
     pub(super) keys: AuthKeys,
-    pub(super) timeouts: Timeouts,
+    pub(super) timeouts: TimeLimits,
     pub(super) rights: AuthTtl,
     pub(super) offline: Duration,
     /// The key `prefetch`.
@@ -88,7 +88,7 @@ impl Source {
     /// Blocks briefly.
     pub(super) fn new(
         entry: &SourceConfig,
-        config: &Config,
+        settings: &Settings,
         driver: &Arc<Driver>,
         keys: AuthKeys,
         sent: &Arc<SentPrefixes>,
@@ -101,10 +101,10 @@ impl Source {
             client: SourceClient::new(entry, url, client, received)?,
             driver: driver.clone(),
             keys,
-            timeouts: config.timeouts.clone(),
-            rights: config.rights,
+            timeouts: settings.timeouts.clone(),
+            rights: settings.rights,
             offline: entry.offline,
-            prefetch: config.prefetch,
+            prefetch: settings.prefetch,
             flights: Flights::default(),
             sent: sent.clone(),
             targets: Mutex::default(),

@@ -35,7 +35,7 @@ use crate::origin;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::scope::Scopes;
-use crate::settings::{ANY_REGISTRY, Config, ExtraConfig, PrepareError, canonical};
+use crate::settings::{ANY_REGISTRY, PrepareError, Settings, canonical};
 use answer::{Source, partial};
 use link::{Link, Received};
 use spool::{Spool, Spools};
@@ -113,16 +113,15 @@ pub(crate) struct Upstreams {
 }
 
 impl Upstreams {
-    /// Makes clients for what `config` names; opens no connection. `id` identifies this mirror in hop lists.
+    /// Makes clients for what `settings` names; opens no connection. `id` identifies this mirror in hop lists.
     /// Without a `store` nothing is spooled.
     pub(crate) fn new(
-        config: &Config,
-        extra: &ExtraConfig,
+        settings: &Settings,
         id: String,
         metrics: Arc<Metrics>,
         store: Option<Arc<Store>>,
     ) -> Result<Self, PrepareError> {
-        let times = &config.timeouts;
+        let times = &settings.timeouts;
         let traffic: [Arc<Traffic>; 2] = Default::default();
         let limits = |first_byte| Timeouts { connect: times.connect, first_byte, stall: times.stall };
         let pools = Pools::default();
@@ -133,7 +132,7 @@ impl Upstreams {
             client.map_err(|source| PrepareError::Client { of: name.to_owned(), source })
         };
         let mut mirrors = Vec::new();
-        for mirror in &config.mirrors {
+        for mirror in &settings.mirrors {
             let name = mirror.url.origin().ascii_serialization();
             let first_byte = times.first_byte_mirror;
             let options = ClientOptions {
@@ -149,7 +148,7 @@ impl Upstreams {
         }
         let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut unlisted = None;
-        for registry in &config.registries {
+        for registry in &settings.registries {
             let name = registry.name.clone();
             let credential = match &registry.lend {
                 Some(account) => account.credential().map_err(|source| PrepareError::Password {
@@ -178,7 +177,7 @@ impl Upstreams {
             places.extend(place.map(|place| (place, name.clone())));
             registries.insert(name, link.into());
         }
-        for source in &extra.sources {
+        for source in &settings.sources {
             let Ok(url) = source.url() else { continue };
             let options = ClientOptions {
                 tls: Tls { skip_verify: source.skip_verify, ca_cert_files: source.ca_files.clone() },
@@ -192,7 +191,7 @@ impl Upstreams {
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
             // A tunnel reaches all of a host.
             if let Some(place) =
-                place.filter(|_| url.scheme() == "https" && url.path() == "/" && !extra.proxy.rules.is_empty())
+                place.filter(|_| url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty())
             {
                 places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
             }
@@ -200,14 +199,14 @@ impl Upstreams {
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
         let (spools, streams) = (Spools::new(store), Streams::default());
-        let whole_blob = extra.whole_blob;
+        let whole_blob = settings.timeouts.whole_blob;
         Ok(Self {
             id,
             mirrors,
             registries,
             unlisted,
             schemes,
-            scopes: Scopes::new(config, extra),
+            scopes: Scopes::new(settings),
             mirror_probe,
             metrics,
             traffic,
@@ -215,7 +214,7 @@ impl Upstreams {
             spools,
             streams,
             whole_blob,
-            abandon_after: extra.abandon_after,
+            abandon_after: settings.abandon_after,
         })
     }
 

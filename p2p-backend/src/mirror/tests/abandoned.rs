@@ -73,7 +73,8 @@ async fn ends_only_without_caller(framing: Framing, path: &str, headers: &str) {
     let dir = tempfile::tempdir().unwrap();
     let registry = format!("default_registry = '{name}'\n[[registry]]\nname = '{name}'\nurl = 'http://{name}'");
     let source = format!("keep_free = '0%'\n[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'http://{name}'");
-    let extra = ExtraConfig { abandon_after: ABANDON_AFTER, ..ExtraConfig::parse(&source, Path::new("test")).unwrap() };
+    let mut extra = ExtraConfig::parse(&source, Path::new("test")).unwrap();
+    extra.file.abandon_after = ABANDON_AFTER;
     let node = Node::with_extra(config(dir.path(), &[], &registry), extra, name).await;
     let until = async |count: &watch::Sender<usize>, holds: fn(&usize) -> bool, fault: &str| {
         let is_met = tokio::time::timeout(Duration::from_secs(25), count.subscribe().wait_for(holds)).await.is_ok();
