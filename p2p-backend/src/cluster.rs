@@ -29,6 +29,7 @@ mod pool;
 mod problems;
 mod proof;
 mod records;
+mod routes;
 mod sealed;
 mod server;
 mod timers;
@@ -55,7 +56,9 @@ pub use proof::ProofError;
 pub use attestation::SignedAttestation;
 pub use pool::Answer;
 pub use records::{Record, RecordError, Records};
-pub use server::{BrokenOff, DocumentRequest, Parts, PeerHandler};
+pub use routes::DocumentRequest;
+pub(crate) use routes::{PeerRoute, PeerRoutes};
+pub use server::{BrokenOff, Parts, PeerHandler};
 
 use address::Addressing;
 use discovery::Discovery;
@@ -186,6 +189,12 @@ impl Bound {
 
     /// Starts discovery, and serves peers through `handler`.
     pub fn start(self, handler: Arc<dyn PeerHandler>) -> Result<Node, NodeError> {
+        let routes = PeerRoutes::of_handler(&handler);
+        self.start_with(handler, routes)
+    }
+
+    /// The same, but `handler` gets only what concerns pieces.
+    pub(crate) fn start_with(self, handler: Arc<dyn PeerHandler>, routes: PeerRoutes) -> Result<Node, NodeError> {
         let Self { config, identity, peer_cache, keys, tls, listener, socket, gossip } = self;
         let port = listener.local_addr().map_or(config.listen.port(), |address| address.port());
         let mut address = config.advertise.unwrap_or(SocketAddr::new(config.listen.ip(), port));
@@ -226,6 +235,7 @@ impl Bound {
             linker,
             members: members.clone(),
             handler,
+            routes,
             failure_log: Mutex::default(),
             connections: Mutex::default(),
             handshakes: Mutex::default(),
@@ -309,7 +319,18 @@ impl Node {
         body: Bytes,
         limit: usize,
     ) -> Result<Bytes, RequestError> {
-        self.pool.ask_about_document(to.peer(), to.address, about, body).await?.whole(limit).await
+        self.ask(to, about.route(), body, limit).await
+    }
+
+    /// Returns a member's answer of at most `limit` bytes.
+    pub(crate) async fn ask(
+        &self,
+        to: &Member,
+        route: PeerRoute,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<Bytes, RequestError> {
+        self.pool.ask(to.peer(), to.address, route, body).await?.whole(limit).await
     }
 
     /// Broadcasts a message.

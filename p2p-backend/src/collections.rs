@@ -11,10 +11,10 @@ mod indexes;
 mod ledger;
 mod listing;
 pub(crate) mod preheat;
-mod put;
+pub(crate) mod put;
 mod reading;
 mod registry;
-mod replicas;
+pub(crate) mod replicas;
 mod revisions;
 mod spelling;
 mod sums;
@@ -29,24 +29,39 @@ use std::time::Duration;
 
 use nydus_scheduler::AuthKeys;
 
-use crate::origin::Credential;
+use crate::cache::store::Store;
+use crate::counters::Metrics;
+use crate::documents::Documents;
+use crate::origin::{Credential, Listener};
+use crate::peers::Peers;
 use crate::proxy::Proxy;
+use crate::scope::Scopes;
+use crate::services::Services;
 use crate::settings::Settings;
-use crate::sources::{Listener, Sources};
+use crate::sources::catalog::Catalog;
+use crate::tasks::Tasks;
 use crate::transfer::Driver;
+use crate::upstream::Upstreams;
+use preheat::order::Worker;
 
 pub(crate) use error::Error;
 pub(crate) use listing::Listing;
 
-/// Stands for the source of what was put, and is no valid name of one. Nothing can be read from it.
-pub(crate) const PUT_SOURCE: &str = "+put";
-
 #[derive(Debug)]
 pub(crate) struct Collections {
     driver: Arc<Driver>,
-    proxy: Arc<Proxy>,
-    sources: Arc<Sources>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    documents: Arc<Documents>,
+    peers: Arc<Peers>,
+    scopes: Arc<Scopes>,
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
     keys: AuthKeys,
+    worker: Arc<Worker>,
+    proxy: Arc<Proxy>,
+    sources: Arc<Catalog>,
+
     /// The address by which images are named.
     listen: SocketAddr,
     stall: Duration,
@@ -111,20 +126,28 @@ impl Collections {
     pub(crate) async fn new(
         settings: &Settings,
         mut listen: SocketAddr,
-        keys: AuthKeys,
+        services: &Services,
         proxy: &Arc<Proxy>,
-        sources: &Arc<Sources>,
+        sources: &Arc<Catalog>,
     ) -> Arc<Self> {
-        let (driver, store) = (proxy.driver.clone(), proxy.driver.store.clone());
+        let store = services.store.clone();
         if listen.ip().is_unspecified() {
             listen.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
         }
         let own = Arc::new(Self {
-            ledger: driver.blocking(move || ledger::Ledger::load(store)).await,
-            driver,
+            ledger: services.tasks.blocking(move || ledger::Ledger::load(store)).await,
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            documents: services.documents.clone(),
+            peers: services.peers.clone(),
+            scopes: services.scopes.clone(),
+            metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
+            keys: services.keys,
+            worker: Worker::new(services),
             proxy: proxy.clone(),
             sources: sources.clone(),
-            keys,
             listen,
             stall: settings.timeouts.stall,
             trusts_sums: settings.trust_peer_sums,
@@ -137,7 +160,7 @@ impl Collections {
             replicas: Default::default(),
         });
         own.scope_records().await;
-        own.driver.keeper.get_or_init(|| Arc::<Self>::downgrade(&own));
+
         own
     }
 

@@ -16,9 +16,17 @@ mod compat;
 #[cfg(feature = "mirror")]
 mod counters;
 #[cfg(feature = "mirror")]
+mod documents;
+#[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
+mod names;
+#[cfg(feature = "mirror")]
 mod origin;
+#[cfg(feature = "mirror")]
+mod peers;
+#[cfg(feature = "mirror")]
+mod plain;
 #[cfg(feature = "mirror")]
 mod proxy;
 #[cfg(feature = "node")]
@@ -28,13 +36,19 @@ mod scope;
 #[cfg(feature = "mirror")]
 mod serve;
 #[cfg(feature = "mirror")]
+mod services;
+#[cfg(feature = "mirror")]
 mod settings;
 #[cfg(feature = "mirror")]
 mod sources;
 #[cfg(feature = "mirror")]
 mod status;
 #[cfg(feature = "mirror")]
+mod tasks;
+#[cfg(feature = "mirror")]
 mod transfer;
+#[cfg(feature = "mirror")]
+mod upstream;
 
 #[cfg(feature = "swarm")]
 pub use compat::*;

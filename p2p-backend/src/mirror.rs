@@ -7,6 +7,7 @@ mod front;
 mod health;
 mod heap;
 mod listeners;
+mod upkeep;
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -27,26 +28,33 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
-use crate::cluster::{Bound, NodeError};
+use crate::cluster::{Bound, NodeError, PeerRoutes};
 use crate::collections::Collections;
+use crate::collections::preheat::order::{DEMAND, ORDER, Order, Worker};
+use crate::collections::replicas::KEEP;
 use crate::counters::Metrics;
-use crate::origin::Origin;
+use crate::documents::Documents;
+use crate::origin::Listener;
 use crate::proxy::Proxy;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
+use crate::services::Services;
 use crate::settings::warnings::warnings;
 use crate::settings::{Settings, TimeLimits, dragonfly};
-use crate::sources::{Account, Listener, Sources};
+use crate::sources::Sources;
+use crate::sources::catalog::Catalog;
 use crate::status::Status;
+use crate::status::overview::Overview;
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
-use crate::transfer::rate_limit::Limits;
-use crate::transfer::upstream::Upstreams;
-use crate::{collections, status};
+use crate::upstream::links::Links;
+use crate::upstream::source::client::Account;
+use crate::{collections, documents, status};
 use control::Control;
 use front::{Front, Password};
 use health::Health;
+use upkeep::Upkeep;
 
 pub use crate::cache::store::StoreError;
 pub use crate::settings::PrepareError;
@@ -113,8 +121,7 @@ pub struct Mirror {
     pod_listener: Option<TcpListener>,
     /// Those of `listeners`, then that of `pod_listener`.
     servers: [HttpServer; 4],
-    driver: Arc<Driver>,
-    keys: AuthKeys,
+    services: Services,
     drain: Duration,
     stall: Duration,
     auth_file: AuthCacheFile,
@@ -131,7 +138,7 @@ impl Mirror {
     /// Like [`Mirror::check`], with the settings that [`Config`] does not hold.
     pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
         let settings = Settings::new(config.clone(), extra.clone());
-        Upstreams::new(&settings, String::new(), Arc::new(Metrics::new()), None)?;
+        Links::new(&settings, String::new(), &Metrics::new())?;
         settings.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
         Password::read(&settings.proxy)?;
         if let Some(section) = &settings.swarm {
@@ -159,52 +166,32 @@ impl Mirror {
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
         let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
-        let upstreams = Upstreams::new(&settings, id.clone(), metrics.clone(), Some(store.clone()))?;
+        let links = Links::new(&settings, id.clone(), &metrics)?;
         let swarm = match settings.swarm.clone() {
             Some(section) => Some(Bound::bind(section, &settings.data_dir).await?),
             None => None,
         };
         let control = Control::bind(&settings.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
-        let section = settings.swarm.clone().unwrap_or_default();
-        let lent = settings.registries.iter().filter(|registry| registry.lend.is_some());
-        let registries = settings.registries.iter().map(|registry| registry.name.clone());
-        let sources = settings
-            .sources
-            .iter()
-            .map(|source| &*source.name)
-            .chain([collections::PUT_SOURCE])
-            .map(Origin::upstream_of);
-        let decisions = nydus_scheduler::Config {
-            grant: settings.rights.grant,
-            public: settings.rights.public,
-            grace: settings.rights.grace,
-            lent: lent.map(|registry| registry.name.clone()).collect(),
-            mirrors: settings.mirrors.iter().map(|mirror| mirror.trusted).collect(),
-            ..section.decisions(registries.chain(sources).collect())
-        };
+
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
-        let driver = Driver::new(identity, decisions, store, upstreams, metrics, Limits::new(&section));
+
         let parser = RequestParser {
             registries: settings.registries.iter().map(|registry| registry.name.clone()).collect(),
             default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
             id,
         };
         let auth_file = AuthCacheFile::new(&settings.data_dir);
-        let (kept, loading) = (auth_file.clone(), driver.clone());
-        let load = move || {
-            loading.documents.load();
-            kept.read(SystemTime::now())
-        };
-        let kept = tokio::task::spawn_blocking(load).await.unwrap_or_default();
-        driver.load_names().await;
-        if let Some((secret, _)) = kept {
-            migrate(&driver, auth_file.clone(), secret).await;
+        let saved = auth_file.clone();
+        let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now())).await.unwrap_or_default();
+        let has_run_before = saved.is_some();
+        let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
+        let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
+        if has_run_before {
+            migrate(&services, auth_file.clone(), secret).await;
         }
-        let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
-        let keys = AuthKeys(secret);
-        driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
-        let server = Proxy::new(parser, driver.clone(), keys, &settings.timeouts, settings.prefetch);
-        let sources = Sources::new(&settings, &driver, keys)?;
+        services.driver.auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
+        let server = Proxy::new(&services, &settings, parser);
+        let catalog = Catalog::new(&services, &settings);
         let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
@@ -218,20 +205,27 @@ impl Mirror {
             listen: listeners[0].local_addr().unwrap_or(settings.listen),
             data_dir: settings.data_dir.clone(),
         };
-        let collections = Collections::new(&settings, health.listen, keys, &server, &sources).await;
+        let collections = Collections::new(&settings, health.listen, &services, &server, &catalog).await;
         let TimeLimits { drain, stall, .. } = settings.timeouts;
         let (rules, password) = (settings.proxy.rules.clone(), Password::read(&settings.proxy)?);
         Ok(Self {
-            status: Status::new(&server),
-            front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
+            status: Status::new(&services, &server),
+            front: Arc::new(Front {
+                proxy: server,
+                sources: Sources::new(&services, &catalog),
+                catalog,
+                metrics: services.metrics.clone(),
+                collections,
+                rules,
+                password,
+            }),
             shows_private_names: settings.show_private_names,
             warnings: warnings(&settings),
             health,
             listeners,
             pod_listener,
             servers: listeners::servers(&settings),
-            driver,
-            keys,
+            services,
             drain,
             stall,
             auth_file,
@@ -257,21 +251,32 @@ impl Mirror {
 
     /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
     pub async fn run(self, quit: CancellationToken) {
-        let (driver, in_cluster, quit) = (self.driver, self.swarm.is_some(), quit.child_token());
+        let services = &self.services;
+        let (driver, in_cluster, quit) = (&services.driver, self.swarm.is_some(), quit.child_token());
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         nydus_registry::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
-            bound.start(driver.clone()).map_err(failed).ok()
+            let worker = Worker::new(services);
+            let routes = PeerRoutes::default()
+                .with(documents::GET, &services.documents, Documents::answer_get)
+                .with(documents::OFFER, &services.documents, Documents::answer_offer)
+                .with(KEEP, &self.front.collections, Collections::answer_peer)
+                .with(ORDER, &worker, Worker::answer_order)
+                .with(DEMAND, &worker, Worker::answer_demand)
+                .with(status::SUMMARY, &self.status, Status::answer_peer);
+            bound.start_with(driver.clone(), routes).map_err(failed).ok()
         });
         driver.start(node).await;
-        driver.spawn(heap::trim_periodically());
+        let upkeep = Upkeep::new(services);
+        upkeep.start();
+        services.tasks.spawn(heap::trim_periodically());
         let front = self.front;
-        driver.spawn(front.collections.clone().tend());
-        driver.spawn(self.status.clone().tend());
-        let control = tokio::spawn(self.control.run(driver.clone(), front.collections.clone(), self.status.clone()));
+        services.tasks.spawn(front.collections.clone().tend());
+        services.tasks.spawn(self.status.clone().tend());
+        let control = tokio::spawn(self.control.run(services.clone(), front.collections.clone(), self.status.clone()));
         let [mirror, healthy, numbers] = self.listeners;
-        let (server, measured) = (front.proxy.clone(), driver.clone());
+        let (server, measured) = (front.proxy.clone(), services.clone());
         let (answers, pods) =
             (front.routes(Listener::Node), self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods))));
         let health = self.health.clone();
@@ -286,13 +291,13 @@ impl Mirror {
             "/metrics",
             get(move || async move {
                 server.count_bypasses();
-                measured.update_metrics();
+                measured.driver.update_metrics();
                 let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
         let metrics = metrics.merge(status::page::routes(self.status, self.shows_private_names));
-        let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
+        let metrics = if in_cluster { metrics.merge(overview(&Overview::new(services))) } else { metrics };
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods);
         for ((listener, router), server) in listeners.zip(self.servers) {
@@ -307,13 +312,13 @@ impl Mirror {
         let keeping = async {
             loop {
                 tokio::time::sleep(SAVE_INTERVAL).await;
-                save_grants(&driver, self.keys, self.auth_file.clone()).await;
+                save_grants(driver, services.keys, self.auth_file.clone()).await;
             }
         };
         tokio::select! {
             () = quit.cancelled() => {}
             () = keeping => {}
-            () = driver.lost_data_dir.notified(), if is_state_directory(&self.health.data_dir) => {
+            () = upkeep.data_dir_lost(), if is_state_directory(&self.health.data_dir) => {
                 tracing::warn!("data_dir was deleted; stopping, so that systemd makes it again");
                 quit.cancel();
             }
@@ -329,9 +334,8 @@ impl Mirror {
             tracing::warn!(after = ?self.drain, "drain timeout: aborting the open requests; raise timeouts.drain to let them finish");
             serving.shutdown().await;
         }
-        driver.save_names().await;
-        driver.finish(end).await;
-        save_grants(&driver, self.keys, self.auth_file.clone()).await;
+        services.close(end).await;
+        save_grants(driver, services.keys, self.auth_file.clone()).await;
     }
 }
 
@@ -342,8 +346,8 @@ fn is_state_directory(dir: &std::path::Path) -> bool {
 }
 
 /// Takes over the data directory of a release without scopes. The file changes first, so that no later document can claim a blob.
-async fn migrate(driver: &Arc<Driver>, file: AuthCacheFile, secret: [u8; 32]) {
-    let own = driver.clone();
+async fn migrate(services: &Services, file: AuthCacheFile, secret: [u8; 32]) {
+    let own = services.clone();
     let migrate = move || match file.upgrade(&secret) {
         Ok(true) => crate::sources::migration::move_packages(&own),
         Ok(false) => {}
@@ -351,7 +355,7 @@ async fn migrate(driver: &Arc<Driver>, file: AuthCacheFile, secret: [u8; 32]) {
             tracing::warn!(%error, "could not upgrade data_dir, so cached packages are fetched again; check its disk");
         }
     };
-    driver.blocking(migrate).await;
+    services.tasks.blocking(migrate).await;
 }
 
 /// Writes the authorization cache to its file if it has changed.
@@ -397,23 +401,23 @@ pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
     collections::read_names(bytes);
     status::read_summary(bytes);
-    drop(crate::transfer::preheat::Order::decode(bytes));
+    drop(Order::decode(bytes));
     drop(dragonfly::translate(&String::from_utf8_lossy(bytes), "dfdaemon.yaml".as_ref()));
 }
 
 /// The cluster status routes.
-fn overview(driver: &Arc<Driver>) -> Router {
-    let handler = |render: fn(&Driver) -> Response| {
-        let driver = driver.clone();
+fn overview(overview: &Arc<Overview>) -> Router {
+    let handler = |render: fn(&Overview) -> Response| {
+        let overview = overview.clone();
         get(move || async move {
             // Blocks: it visits every cached blob.
-            tokio::task::spawn_blocking(move || render(&driver)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+            tokio::task::spawn_blocking(move || render(&overview)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         })
     };
     Router::new()
-        .route("/swarm/status", handler(|driver| Json(driver.status()).into_response()))
-        .route("/swarm/peers", handler(|driver| Json(driver.peers()).into_response()))
-        .route("/swarm/blobs", handler(|driver| Json(driver.blobs()).into_response()))
+        .route("/swarm/status", handler(|overview| Json(overview.status()).into_response()))
+        .route("/swarm/peers", handler(|overview| Json(overview.peers()).into_response()))
+        .route("/swarm/blobs", handler(|overview| Json(overview.blobs()).into_response()))
 }
 
 async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {

@@ -15,6 +15,9 @@ use http::HeaderValue;
 use nydus_rafs::Digest;
 use nydus_registry::http::is_public_url;
 
+/// Stands for the source of what was put, and is no valid name of one. Nothing can be read from it.
+pub(crate) const PUT_SOURCE: &str = "+put";
+
 /// It never holds a token or a signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin<'a> {
@@ -64,6 +67,13 @@ impl fmt::Display for Origin<'_> {
 /// Splits off the sha256 with which the origin of a scoped object ends.
 pub(crate) fn split_hash(text: &str) -> (&str, Option<Digest>) {
     text.split_once('#').map_or((text, None), |(origin, hex)| (origin, hex.parse().ok()))
+}
+
+/// Where a request arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listener {
+    Node,
+    Pods,
 }
 
 /// What an origin is shown on behalf of a caller. The default is anonymous.

@@ -34,14 +34,20 @@ use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::cache::store::Store;
 use crate::counters::{Metrics, ResponseLabels};
+use crate::documents::Documents;
+use crate::names::Names;
 use crate::origin::{Credential, Origin};
+use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
-use crate::settings::TimeLimits;
+use crate::services::Services;
+use crate::settings::Settings;
+use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::Call;
+use crate::upstream::{Call, Upstreams};
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
 use failure::{Failure, Resource};
@@ -66,9 +72,16 @@ pub(crate) static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub(crate) parser: RequestParser,
-    pub(crate) driver: Arc<Driver>,
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    documents: Arc<Documents>,
+    names: Arc<Names>,
+    scopes: Arc<Scopes>,
     metrics: Arc<Metrics>,
+    tasks: Tasks,
     keys: AuthKeys,
+
     manifests: Mutex<Manifests>,
     tags: Mutex<Tags>,
     repositories: Mutex<Repositories>,
@@ -87,18 +100,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Proxy {
-    pub(crate) fn new(
-        parser: RequestParser,
-        driver: Arc<Driver>,
-        keys: AuthKeys,
-        timeouts: &TimeLimits,
-        prefetch: bool,
-    ) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, settings: &Settings, parser: RequestParser) -> Arc<Self> {
         Arc::new(Self {
             parser,
-            metrics: driver.metrics.clone(),
-            driver,
-            keys,
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            documents: services.documents.clone(),
+            names: services.names.clone(),
+            scopes: services.scopes.clone(),
+            metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
+            keys: services.keys,
             manifests: Mutex::default(),
             tags: Mutex::default(),
             repositories: Mutex::default(),
@@ -106,9 +119,9 @@ impl Proxy {
             silent: Mutex::default(),
             challenged: Mutex::default(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            headers_within: timeouts.headers,
-            stall: timeouts.stall,
-            prefetch,
+            headers_within: settings.timeouts.headers,
+            stall: settings.timeouts.stall,
+            prefetch: settings.prefetch,
         })
     }
 
@@ -205,7 +218,7 @@ impl Proxy {
         };
         let content = |repo, digest: &Digest, kind| {
             let origin = Origin::Registry { registry, repo }.to_string();
-            let access = self.driver.scopes().access(&origin, Object(*digest)).by(caller);
+            let access = self.scopes.access(&origin, Object(*digest)).by(caller);
             let context = FetchContext {
                 key: self.keys.key(&access),
                 access,
@@ -256,14 +269,14 @@ impl Proxy {
         let accept = manifest::accepted(headers);
         let method = if parsed.head { Method::HEAD } else { Method::GET };
         let call = Call { method, registry, repo, path, accept: accept.as_ref(), ..relayed(parsed) };
-        let upstream = self.driver.upstreams.send(Upstream::Registry, &call).await?;
+        let upstream = self.upstreams.send(Upstream::Registry, &call).await?;
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
         let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, FILTERS_APPLIED, version];
         copy_headers(&upstream.headers, names, &mut answer);
         if !parsed.head {
-            let rest = stream::try_unfold((self.driver.clone(), upstream, permit), async |mut state| {
+            let rest = stream::try_unfold((self.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstreams.next(&mut state.1).await;
                 let next: Option<Bytes> = next.map_err(|error| std::io::Error::other(error.to_string()))?;
                 Ok::<_, std::io::Error>(next.map(|bytes| {

@@ -19,6 +19,7 @@ use nydus_registry::text::{from_toml, without_userinfo};
 use serde::{Deserialize, Deserializer};
 
 use crate::cluster;
+use crate::origin::{Origin, PUT_SOURCE};
 use crate::quantity::duration;
 use proxy::ProxyConfig;
 use source::SourceConfig;
@@ -148,6 +149,22 @@ impl Settings {
         source::check(&file.sources)?;
         file.proxy.check()?;
         Ok(Self { limits, ..file })
+    }
+
+    /// Returns the scheduler's part.
+    pub(crate) fn decisions(&self) -> nydus_scheduler::Config {
+        let section = self.swarm.clone().unwrap_or_default();
+        let lent = self.registries.iter().filter(|registry| registry.lend.is_some());
+        let registries = self.registries.iter().map(|registry| registry.name.clone());
+        let sources = self.sources.iter().map(|source| &*source.name).chain([PUT_SOURCE]).map(Origin::upstream_of);
+        nydus_scheduler::Config {
+            grant: self.rights.grant,
+            public: self.rights.public,
+            grace: self.rights.grace,
+            lent: lent.map(|registry| registry.name.clone()).collect(),
+            mirrors: self.mirrors.iter().map(|mirror| mirror.trusted).collect(),
+            ..section.decisions(registries.chain(sources).collect())
+        }
     }
 }
 

@@ -1,54 +1,39 @@
 //! The front ends for sources: model hubs, package indexes and file servers.
 //!
-//! A front end is one folder with two functions. `answer` serves a caller's request, and `resolve` asks the source which object a locator
-//! names. They share the rest: `lookup` for documents and outages, `download` for files, `relay` for what is passed through.
-//! `listing` gives the same files to collections.
+//! Each has a function `answer`, which turns a request into a locator; its namesake in `upstream` asks the source what that names.
+//! `endpoint` serves the files of all three, and `catalog` gives the same files to collections.
 
-mod client;
-mod download;
+pub(crate) mod catalog;
+mod endpoint;
 mod failure;
 mod files;
 mod hub;
 mod index;
-mod listing;
-mod lookup;
 pub(crate) mod migration;
-pub(crate) mod path;
-mod relay;
 mod request;
 mod resume;
-mod source;
 
 use std::sync::Arc;
 
 use axum::response::Response;
 use http::Uri;
-use nydus_scheduler::AuthKeys;
 use tokio::sync::Semaphore;
 
 use crate::counters::{Metrics, ResponseLabels};
-use crate::settings::source::{Kind, SourceConfig};
-use crate::settings::{PrepareError, Settings};
-use crate::transfer::Driver;
+use crate::origin::Listener;
+use crate::services::Services;
+use crate::settings::source::Kind;
+use crate::upstream::index::read_page;
+use crate::upstream::source::{Source, path};
 use request::Request;
-use resume::SentPrefixes;
-use source::Source;
 
-pub(crate) use client::{Account, FOLLOWED, S3_SCHEME};
+pub(crate) use catalog::{Catalog, Listed, Located};
 pub(crate) use failure::Failure;
-pub(crate) use listing::{Listed, Located};
 
 /// Maximum number of concurrent requests on each listener.
 const MAX_REQUESTS: usize = 1024;
 /// The first segment of each kind's routes, which also labels its metrics.
 const ROUTES: [(&str, Kind); 3] = [("hf", Kind::HuggingFace), ("pypi", Kind::PyPi), ("files", Kind::Files)];
-
-/// Where a request arrived.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Listener {
-    Node,
-    Pods,
-}
 
 /// The file that a client with `http_proxy` asks for.
 #[derive(Debug)]
@@ -61,10 +46,10 @@ pub(crate) struct Proxied {
     pub(crate) is_shared: bool,
 }
 
-/// The configured sources.
+/// Routes requests to the front end of their source.
 #[derive(Debug)]
 pub(crate) struct Sources {
-    all: Vec<Arc<Source>>,
+    catalog: Arc<Catalog>,
     requests: Arc<Semaphore>,
     pod_requests: Arc<Semaphore>,
     metrics: Arc<Metrics>,
@@ -79,17 +64,13 @@ fn route(path: &str) -> Option<((&'static str, Kind), &str, &str)> {
 }
 
 impl Sources {
-    /// Blocks briefly.
-    pub(crate) fn new(settings: &Settings, driver: &Arc<Driver>, keys: AuthKeys) -> Result<Arc<Self>, PrepareError> {
-        let sent = Arc::new(SentPrefixes::load(&settings.data_dir));
-        let source = |entry: &SourceConfig| Source::new(entry, settings, driver, keys, &sent);
-        let all = settings.sources.iter().map(source).collect::<Result<_, _>>()?;
-        Ok(Arc::new(Self {
-            all,
+    pub(crate) fn new(services: &Services, catalog: &Arc<Catalog>) -> Self {
+        Self {
+            catalog: catalog.clone(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             pod_requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            metrics: driver.metrics.clone(),
-        }))
+            metrics: services.metrics.clone(),
+        }
     }
 
     pub(crate) fn serves(uri: &Uri) -> bool {
@@ -125,21 +106,23 @@ impl Sources {
             Some(proxied) => (Kind::Files, &*proxied.source, &*proxied.locator),
             None => route(parts.uri.path()).map(|((_, kind), name, rest)| (kind, name, rest)).ok_or(Failure::Route)?,
         };
-        let source = self.all.iter().find(|source| source.client.name == name && source.kind == kind);
-        let source = source.ok_or_else(|| Failure::Source(name.to_owned()))?;
+        let endpoint = self.catalog.endpoint(name)?;
+        if endpoint.source.kind != kind {
+            return Err(Failure::Source(name.to_owned()));
+        }
         let requests = if listener == Listener::Pods { &self.pod_requests } else { &self.requests };
         let permit = requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let mut request = Request::new(&parts, rest, source.client.lends(listener))?;
+        let mut request = Request::new(&parts, rest, endpoint.source.client.lends(listener))?;
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
         if let Some(Proxied { query, filter, .. }) = proxied {
             (request.query, request.credential.filter) = (query, filter);
         }
         match kind {
-            Kind::HuggingFace => Box::pin(hub::answer(source, &request, body, permit)).await,
+            Kind::HuggingFace => Box::pin(hub::answer(endpoint, &request, body, permit)).await,
             _ if !request.is_read() => Err(Failure::Method),
-            Kind::PyPi => Box::pin(index::answer(source, &request, permit)).await,
-            Kind::Files if !is_shared => Box::pin(files::relay(source, &request, permit)).await,
-            Kind::Files => Box::pin(files::answer(source, &request, permit)).await,
+            Kind::PyPi => Box::pin(index::answer(endpoint, &request, permit)).await,
+            Kind::Files if !is_shared => Box::pin(files::relay(endpoint, &request, permit)).await,
+            Kind::Files => Box::pin(files::answer(endpoint, &request, permit)).await,
         }
     }
 }
@@ -154,6 +137,6 @@ pub(crate) fn read_documents(bytes: &[u8]) {
         hub::read_route(&path);
     }
     hub::read_tree(bytes);
-    index::read_page(bytes);
+    read_page(bytes);
     crate::cache::document::Document::decode(&bytes.to_vec().into()).inspect(|document| drop(document.row("a")));
 }

@@ -4,7 +4,7 @@
 //! members, and `join`s them. So nothing is sent while nobody looks.
 
 mod join;
-pub(crate) mod names;
+pub(crate) mod overview;
 pub(crate) mod page;
 mod summary;
 
@@ -13,18 +13,28 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, join_all};
-use nydus_registry::control::status::{Cluster, Node, NodeState};
+use futures::future::join_all;
+use nydus_registry::control::status::{Cluster, Node, NodeState, Traffic};
 use nydus_scheduler::Peer;
 
 use crate::cache::lock;
-use crate::cluster::DocumentRequest;
+use crate::cache::store::Store;
 use crate::cluster::member::{Member, Standing};
+use crate::cluster::{DocumentRequest, PeerRoute};
+use crate::counters::{Metrics, SourceLabel};
+use crate::documents::Documents;
+use crate::names::{MAX_BLOBS, Names, key};
+use crate::peers::{Peers, Unanswered, host_name};
 use crate::proxy::Proxy;
-use crate::transfer::local::{Responder, Unanswered};
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
+use crate::upstream::Upstreams;
 use join::Reported;
-use summary::{Summary, Symptoms};
+use overview::Overview;
+use summary::{Fetching, MAX_TRANSFERS, Summary, Symptoms};
+
+pub(crate) const SUMMARY: PeerRoute = DocumentRequest::Summary.route();
 
 const TEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Members that are asked.
@@ -37,7 +47,16 @@ const RECENT: Duration = Duration::from_secs(900);
 
 #[derive(Debug)]
 pub(crate) struct Status {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    documents: Arc<Documents>,
+    names: Arc<Names>,
+    peers: Arc<Peers>,
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
     proxy: Arc<Proxy>,
+    overview: Arc<Overview>,
     symptoms: Mutex<Symptoms>,
     /// The members that have vanished without leaving, and since when.
     lost: Mutex<HashMap<Peer, (Member, Instant)>>,
@@ -52,35 +71,44 @@ pub(crate) struct Collected {
     pub(crate) public: Cluster,
 }
 
-impl Responder for Status {
-    fn asked(self: Arc<Self>, _: Bytes) -> BoxFuture<'static, Option<Bytes>> {
-        async move { serde_json::to_vec(&self.summary().await).ok().map(Bytes::from) }.boxed()
-    }
-}
-
 impl Status {
-    pub(crate) fn new(proxy: &Arc<Proxy>) -> Arc<Self> {
-        let (symptoms, lost, last) = Default::default();
-        let own = Arc::new(Self { proxy: proxy.clone(), symptoms, lost, last });
-        proxy.driver.reporter.get_or_init(|| Arc::<Self>::downgrade(&own));
+    pub(crate) fn new(services: &Services, proxy: &Arc<Proxy>) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            documents: services.documents.clone(),
+            names: services.names.clone(),
+            peers: services.peers.clone(),
+            metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
+            proxy: proxy.clone(),
+            overview: Overview::new(services),
+            symptoms: Mutex::default(),
+            lost: Mutex::default(),
+            last: tokio::sync::Mutex::default(),
+        })
+    }
 
-        own
+    /// Answers [`SUMMARY`].
+    pub(crate) async fn answer_peer(self: Arc<Self>, _: Peer, _: Bytes) -> Option<Bytes> {
+        serde_json::to_vec(&self.summary().await).ok().map(Bytes::from)
     }
 
     /// Never returns.
     pub(crate) async fn tend(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TEND_INTERVAL).await;
-            lock(&self.symptoms).observe(&self.proxy.driver.metrics);
+            lock(&self.symptoms).observe(&self.metrics);
             self.proxy.settle_names();
-            self.proxy.driver.save_names().await;
+            self.names.save(&self.documents).await;
             self.lost().await;
         }
     }
 
     /// Returns the members that have recently vanished.
     async fn lost(&self) -> Vec<Member> {
-        let now = self.proxy.driver.lost_members().await;
+        let now = self.peers.lost_members().await;
         let mut lost = lock(&self.lost);
         let since = |member: &Member| lost.get(&member.peer()).map_or_else(Instant::now, |(_, since)| *since);
         *lost = now.into_iter().map(|member| (member.peer(), (member.clone(), since(&member)))).collect();
@@ -99,8 +127,8 @@ impl Status {
     }
 
     async fn collect(self: &Arc<Self>, earlier: &[Node]) -> Collected {
-        let (driver, time) = (&self.proxy.driver, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
-        let (own, mut others) = driver.members();
+        let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let (own, mut others) = self.peers.members();
         // In a large cluster, the nearest.
         others.sort_by_key(|member| (Some(&member.zone) != own.as_ref().map(|own| &own.zone), member.address));
         let unasked = others.len().saturating_sub(MAX_ASKED);
@@ -119,7 +147,7 @@ impl Status {
             let cluster = |shows_private| Cluster { time, unasked, ..join::join(&others, shows_private) };
             Collected { full: cluster(true), public: cluster(false) }
         };
-        driver.blocking(join).await
+        self.tasks.blocking(join).await
     }
 
     async fn ask(&self, member: &Member) -> Reported {
@@ -127,7 +155,7 @@ impl Status {
         if node.state != NodeState::Ready {
             return Reported { node, summary: Summary::default() };
         }
-        let asked = self.proxy.driver.ask_member(member, DocumentRequest::Summary, Bytes::new(), summary::MAX_BYTES);
+        let asked = self.peers.ask_member(member, SUMMARY, Bytes::new(), summary::MAX_BYTES);
         match tokio::time::timeout(TIMEOUT, asked).await {
             Ok(Ok(bytes)) => match Summary::decode(&bytes) {
                 Some(summary) => Reported { node, summary },
@@ -139,6 +167,44 @@ impl Status {
             Ok(Err(error @ Unanswered::Failed(_))) => down(member, error.to_string()),
             Ok(Err(error)) => down(member, format!("{error}; check its nydus-p2p and the network")),
             Err(_) => down(member, format!("does not answer within {TIMEOUT:?}; check its load and the network")),
+        }
+    }
+
+    async fn summary(self: &Arc<Self>) -> Summary {
+        let own = self.clone();
+        self.tasks.blocking(move || own.sum_up()).await
+    }
+
+    /// Blocks: it visits every cached blob.
+    fn sum_up(&self) -> Summary {
+        let metrics = &self.metrics;
+        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
+        let traffic = Traffic {
+            served: metrics.served.get(),
+            cache: bytes("cache"),
+            peers: bytes("peer"),
+            origin: bytes("registry") + bytes("mirror"),
+            sent: metrics.to_peers.get(),
+        };
+        let mut problems = self.overview.status().map(|diagnosis| diagnosis.problems).unwrap_or_default();
+        problems.extend(lock(&self.symptoms).observe(metrics));
+        problems.extend(self.upstreams.links().problems());
+        let mut blobs = self.store.list();
+        blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
+        let fetching =
+            self.driver.fetching().into_iter().take(MAX_TRANSFERS).map(|(digest, (is_prefetch, reads_origin))| {
+                Fetching { blob: key(&[&digest.0]), is_prefetch, reads_origin }
+            });
+        self.proxy.settle_names();
+        Summary {
+            name: host_name(),
+            traffic,
+            stored: self.store.cached(),
+            room: self.store.room(),
+            problems,
+            names: self.names.all(),
+            held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
+            fetching: fetching.collect(),
         }
     }
 }
@@ -157,14 +223,9 @@ fn down(member: &Member, why: String) -> Reported {
     Reported { node: Node { state: NodeState::Down, ..describe(member) }, summary }
 }
 
-/// Returns this machine's name.
-pub(crate) fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-}
-
 /// Parses arbitrary bytes as a manifest and as a peer's summary. For fuzzing only.
 pub(crate) fn read_summary(bytes: &[u8]) {
-    names::Names::default().note_manifest(&Default::default(), "registry/repository", Some("tag"), bytes);
+    Names::default().note_manifest(&Default::default(), "registry/repository", Some("tag"), bytes);
     if let Some(summary) = Summary::decode(bytes) {
         join::join(&[summary.clone(), summary].map(|summary| Reported { node: Node::default(), summary }), false);
     }

@@ -7,16 +7,11 @@
 pub(crate) mod abandonment;
 mod authorize;
 pub(crate) mod blob_reader;
-mod content_store;
 pub(crate) mod context;
-mod documents;
 pub(crate) mod filling;
 mod inflight;
-pub(crate) mod local;
-mod overview;
 mod peer_requests;
 mod piece_budget;
-pub(crate) mod preheat;
 pub(crate) mod rate_limit;
 mod read_ahead;
 pub(crate) mod readers;
@@ -27,77 +22,68 @@ mod tombstones;
 mod trust;
 mod upkeep;
 mod uploads;
-pub(crate) mod upstream;
 pub(crate) mod verification;
-mod view;
+pub(crate) mod view;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use nydus_rafs::Digest;
-use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time, View};
+use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::{Command, Event, Object, Peer, Scheduler, Time};
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::cache::attestations::Attestations;
-use crate::cache::documents::Documents;
-use crate::cache::store::Store;
+use crate::cache::inflight::FetchGroup;
+use crate::cache::pieces::PieceSource;
+use crate::cache::store::{Pin, Store};
 use crate::cluster::Node;
 use crate::cluster::identity::Identity;
 use crate::counters::Metrics;
+use crate::peers::Peers;
 use crate::scope::Scopes;
-use crate::status::names::Names;
+use crate::settings::Settings;
+use crate::tasks::Tasks;
+use crate::upstream::Upstreams;
 use inflight::{InflightPieces, Owner};
 use peer_requests::Arrived;
 use rate_limit::Limits;
 use readers::LocalReader;
 use sparse::Backfill;
 use tombstones::Tombstones;
-use upstream::Upstreams;
 
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
 
 #[derive(Debug)]
 pub(crate) struct Driver {
-    pub(crate) store: Arc<Store>,
-    pub(crate) documents: Documents,
-    pub(crate) upstreams: Upstreams,
-    pub(crate) metrics: Arc<Metrics>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    peers: Arc<Peers>,
+    scopes: Arc<Scopes>,
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
     me: Weak<Self>,
     state: Mutex<DriverState>,
     /// Notified when a timer is due before [`DriverState::alarm`].
     sooner: Notify,
     epoch: Instant,
-    /// Both only in a cluster.
-    identity: Option<Arc<Identity>>,
-    node: OnceLock<Node>,
-    view: Mutex<Arc<View>>,
-    offers: Arc<Semaphore>,
     attestations: Attestations,
     tombstones: Tombstones,
     limits: Limits,
     backfill: Backfill,
     writes: Arc<Semaphore>,
-    trust: Trust,
+
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
     refuting: Mutex<HashMap<Digest, CancellationToken>>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
     drained: Notify,
-    /// Notified while the data directory is gone and cannot be made again.
-    pub(crate) lost_data_dir: Notify,
-    /// These answer peers about puts, and about this node.
-    pub(crate) keeper: OnceLock<Weak<dyn local::Responder>>,
-    pub(crate) reporter: OnceLock<Weak<dyn local::Responder>>,
-    pub(crate) names: Names,
     fills: filling::Fills,
 }
 
@@ -114,7 +100,7 @@ struct DriverState {
     peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
     uploads: HashMap<IncomingId, uploads::ResponseWriter>,
     reads: HashMap<RegistryReadId, registry_reads::Read>,
-    /// Pieces that rest on more than an attestation; only with [`Trust::Proof`].
+    /// Pieces that rest on more than an attestation; only with `trust = "proof"`.
     proved: HashMap<Digest, Pieces>,
     /// Pieces from peers whose blob has no known size yet.
     early: HashMap<(Digest, u32), Arrived>,
@@ -123,68 +109,47 @@ struct DriverState {
 impl Driver {
     /// It does nothing before [`Driver::start`].
     pub(crate) fn new(
-        identity: Option<Arc<Identity>>,
-        config: Config,
+        settings: &Settings,
         store: Arc<Store>,
-        upstreams: Upstreams,
+        upstreams: Arc<Upstreams>,
+        peers: Arc<Peers>,
+        scopes: Arc<Scopes>,
         metrics: Arc<Metrics>,
-        limits: Limits,
+        tasks: Tasks,
     ) -> Arc<Self> {
-        let (me, generation, boot) =
-            identity.as_ref().map_or((Peer([0; 32]), 0, 0), |own| (own.peer(), own.generation(), own.boot()));
-        let (trust, seed) = (config.trust, u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(boot));
-        let scheduler = Scheduler::new(me, generation, config, seed, Time(0));
-        let (alarm, events, next, inflight, readers, peer_requests, uploads, reads, proved, early) = Default::default();
-        let state = DriverState {
-            scheduler,
-            alarm,
-            events,
-            next,
-            inflight,
-            readers,
-            piece_budget: Default::default(),
-            peer_requests,
-            uploads,
-            reads,
-            proved,
-            early,
-        };
+        let identity = peers.identity();
+        let me = identity.map_or(Peer([0; 32]), Identity::peer);
+        let generation = identity.map_or(0, Identity::generation);
+        let seed =
+            u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
+        let scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
         Arc::new_cyclic(|me| Self {
             attestations: Attestations::new(store.dir()),
             // Among the blobs its file would be a stray one.
             tombstones: Tombstones::new(store.dir().parent().unwrap_or(store.dir())),
-            documents: Documents::new(store.clone()),
             store,
             upstreams,
+            peers,
+            scopes,
             metrics,
+            tasks,
             me: me.clone(),
-            state: Mutex::new(state),
+            state: Mutex::new(DriverState::new(scheduler)),
             sooner: Notify::new(),
             epoch: Instant::now(),
-            identity,
-            node: OnceLock::new(),
-            view: Mutex::default(),
-            offers: Arc::new(Semaphore::new(documents::MAX_OFFERS)),
-            limits,
+            limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
             backfill: Backfill::new(),
             writes: Arc::new(Semaphore::new(PENDING_WRITES as usize)),
-            trust,
             proofs_changed: Notify::new(),
             refuting: Mutex::default(),
-            tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
             drained: Notify::new(),
-            lost_data_dir: Notify::new(),
-            keeper: OnceLock::new(),
-            reporter: OnceLock::new(),
-            names: Names::default(),
             fills: filling::Fills::default(),
         })
     }
 
     /// Starts the timers and, in a cluster, advertises the cache.
     pub(crate) async fn start(self: &Arc<Self>, node: Option<Node>) {
-        self.spawn(self.clone().report_losses(self.store.watch_losses()));
+        self.tasks.spawn(self.clone().report_losses(self.store.watch_losses()));
         if let Some(node) = node {
             let own = self.clone();
             let restore = move || {
@@ -197,24 +162,15 @@ impl Driver {
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
-            self.spawn(self.clone().watch_members(self.node.get_or_init(|| node).watch()));
+            self.tasks.spawn(self.clone().watch_members(self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
             self.feed(Event::View(Arc::default()));
         }
-        self.spawn(self.clone().run_timers());
-        self.spawn(self.clone().tend_store());
-        self.spawn(self.clone().end_abandoned_downloads());
-        self.spawn(self.clone().follow_daemons());
-    }
+        self.tasks.spawn(self.clone().run_timers());
 
-    pub(crate) fn scopes(&self) -> &Scopes {
-        &self.upstreams.scopes
-    }
-
-    fn node(&self) -> Option<&Node> {
-        self.node.get()
+        self.tasks.spawn(self.clone().end_abandoned_downloads());
     }
 
     fn state(&self) -> MutexGuard<'_, DriverState> {
@@ -223,12 +179,6 @@ impl Driver {
 
     fn now(&self) -> Time {
         Time(0) + self.epoch.elapsed()
-    }
-
-    /// Runs a task until it ends or the daemon stops.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        // Boxed, so that it is not copied into each future around it.
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(task))).abort_handle()
     }
 
     fn feed(&self, event: Event) {
@@ -305,12 +255,12 @@ impl Driver {
             Command::Abort { incoming } => state.abort_upload(incoming),
             Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
             Command::Check { access } => {
-                self.spawn(self.clone().check_in_background(access.object, self.clone().check(access)));
+                self.tasks.spawn(self.clone().check_in_background(access.object, self.clone().check(access)));
             }
             Command::PeerSize { object, size } => tracing::debug!(digest = %object.0, size, "using a peer's size"),
             Command::Grant { want } => state.grant(want),
             Command::Fail { want, pieces, why } => state.fail(want, &pieces, why),
-            Command::Report { to, report } => drop(self.spawn(self.clone().report(to, report))),
+            Command::Report { to, report } => drop(self.tasks.spawn(self.clone().report(to, report))),
             Command::Gossip { summary } => self.gossip(&summary),
             Command::Drained => self.drained.notify_one(),
             Command::Quarantine { peer, misbehavior, object, piece } => {
@@ -335,7 +285,7 @@ impl Driver {
 
     /// Leaves the cluster: withdraws the cache, and lets uploads finish until `end`.
     pub(crate) async fn leave(&self, end: tokio::time::Instant) {
-        let Some(node) = self.node() else { return };
+        let Some(node) = self.peers.node() else { return };
         node.say_leaving().await;
         self.feed(Event::Drain);
         if tokio::time::timeout_at(end, self.drained.notified()).await.is_err() {
@@ -344,7 +294,7 @@ impl Driver {
         node.leave(end).await;
     }
 
-    /// Until `end` completes and stores the pieces that were served, then ends all tasks.
+    /// Until `end` completes and stores the pieces that were served.
     pub(crate) async fn finish(&self, end: tokio::time::Instant) {
         let stored = async {
             self.backfill.drain().await;
@@ -353,9 +303,81 @@ impl Driver {
         if tokio::time::timeout_at(end, stored).await.is_err() {
             tracing::info!("incomplete pieces dropped: the registry did not send their rest in time");
         }
-        self.stop.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
-        self.store.close();
+    }
+
+    /// Stores a piece unless it is cached or in flight. Returns false if there is no room. Blocks.
+    pub(crate) fn insert(&self, pin: &Pin, piece: u64, bytes: &Bytes) -> io::Result<bool> {
+        let (mut claims, _wanted) = pin.blob().claim(piece..piece + 1, &FetchGroup::new([0; 32], false));
+        let Some(claim) = claims.pop() else { return Ok(true) };
+        if !claim.inflight().complete(bytes, blake3::hash(bytes).into()) {
+            return Err(io::Error::other("the piece is being written by another request"));
+        }
+        self.store.keep(pin, claim, PieceSource::Registry, || {})
+    }
+
+    /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
+    pub(crate) async fn is_whole(self: &Arc<Self>, pin: &Pin) -> bool {
+        let (own, pin) = (self.clone(), pin.clone());
+        self.tasks
+            .blocking(move || own.verify_now(&pin) && pin.stored() == pin.size() && (pin.proved() || !pin.has_check()))
+            .await
+    }
+
+    /// Quarantines a peer that has signed false sums of `object`.
+    pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
+        let state = &mut *self.state();
+        state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));
+        self.feed_all(state, []);
+    }
+
+    /// Whether readers of this node are waiting for pieces.
+    pub(crate) fn has_demand(&self) -> bool {
+        self.state().scheduler.has_demand()
+    }
+
+    /// Records a peer's word about the size of a blob, and returns the size that this node goes by.
+    pub(crate) fn claim_size(self: &Arc<Self>, from: Peer, object: Object, size: u64) -> Option<u64> {
+        let cached = self.store.held(&object.0).map(|pin| pin.size());
+        let state = &mut *self.state();
+        let commands = state.scheduler.claim_size(self.now(), from, object, cached.unwrap_or(size));
+        commands.into_iter().for_each(|command| self.execute(state, command));
+        self.feed_all(state, []);
+        cached.or(state.scheduler.known_size(&object))
+    }
+
+    /// Writes the tombstones into a data directory that was made again. Blocks.
+    pub(crate) fn save_again(&self) {
+        self.tombstones.write(SystemTime::now());
+    }
+
+    /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
+    pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
+        let (state, mut all) = (self.state(), BTreeMap::new());
+        for LocalReader { context, .. } in state.readers.values() {
+            all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
+        }
+        for read in state.reads.values() {
+            all.entry(read.object().0).or_insert((false, false)).1 = true;
+        }
+        all
+    }
+}
+
+impl DriverState {
+    fn new(scheduler: Scheduler) -> Self {
+        Self {
+            scheduler,
+            alarm: None,
+            events: VecDeque::new(),
+            next: 0,
+            inflight: InflightPieces::default(),
+            readers: BTreeMap::new(),
+            piece_budget: piece_budget::PieceBudget::default(),
+            peer_requests: HashMap::new(),
+            uploads: HashMap::new(),
+            reads: HashMap::new(),
+            proved: HashMap::new(),
+            early: HashMap::new(),
+        }
     }
 }

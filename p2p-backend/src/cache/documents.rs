@@ -31,7 +31,7 @@ const SUM: usize = 32;
 const BLOCK: u64 = 4096;
 
 #[derive(Debug)]
-pub(crate) struct Documents {
+pub(crate) struct DocumentStore {
     store: Arc<Store>,
     dir: PathBuf,
     index: Mutex<Index>,
@@ -60,8 +60,8 @@ impl AsRef<[u8]> for SharedFile {
     }
 }
 
-impl Documents {
-    /// It is empty until [`Documents::load`].
+impl DocumentStore {
+    /// It is empty until [`DocumentStore::load`].
     pub(crate) fn new(store: Arc<Store>) -> Self {
         let (dir, allocation) = (store.dir().with_file_name("documents"), store.allocation());
         Self { store, dir, index: Mutex::default(), shared: Mutex::default(), allocation }
@@ -210,9 +210,9 @@ mod tests {
     use super::*;
     use crate::counters::Metrics;
 
-    fn open(dir: &std::path::Path) -> Documents {
+    fn open(dir: &std::path::Path) -> DocumentStore {
         let limits = Limits { quota: Some(SHARE.0 * 8 * BLOCK), ..Limits::NONE };
-        let documents = Documents::new(Store::open(dir, limits, Arc::new(Metrics::new())).unwrap());
+        let documents = DocumentStore::new(Store::open(dir, limits, Arc::new(Metrics::new())).unwrap());
         documents.load();
         documents
     }

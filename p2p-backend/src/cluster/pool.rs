@@ -15,9 +15,11 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::PeerRoute;
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::server::{DEMAND, DOCUMENT, DocumentRequest, KEEP, MEMBER, OFFER, PIECE_REQUEST, PREHEAT, REPORT, SUMMARY};
+use super::routes::{DEMAND, DOCUMENT, KEEP, OFFER, PREHEAT, SUMMARY};
+use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
 /// Connections per peer for piece requests, each occupied until its response ends. All other requests have eight more.
 const MAX_PER_PEER: usize = 8;
@@ -175,21 +177,13 @@ impl Pool {
         self.send(peer, address, request(address, REPORT, report), &|| ()).await
     }
 
-    pub(super) async fn ask_about_document(
+    pub(super) async fn ask(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
-        about: DocumentRequest,
+        PeerRoute(path): PeerRoute,
         body: Bytes,
     ) -> Result<Answer, RequestError> {
-        let path = match about {
-            DocumentRequest::Offer => OFFER,
-            DocumentRequest::Get => DOCUMENT,
-            DocumentRequest::Keep => KEEP,
-            DocumentRequest::Preheat => PREHEAT,
-            DocumentRequest::Demand => DEMAND,
-            DocumentRequest::Summary => SUMMARY,
-        };
         self.send(peer, address, request(address, path, body), &|| ()).await
     }
 

@@ -28,19 +28,21 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nydus_registry::http::Reach;
+use nydus_registry::listener::{Share, Slot, Slots};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::DocumentRequest;
 use super::link::{LinkError, Linker};
 use super::log_throttle::LogThrottle;
 use super::member::Member;
 use super::members::Members;
 use super::peer::Peer;
 use super::proof::ProofError;
-use nydus_registry::http::Reach;
-use nydus_registry::listener::{Share, Slot, Slots};
+use super::routes::PeerRoutes;
 
 /// Limits on authenticated connections: in total, and per member.
 const CONNECTIONS: Share = Share { one_in: 8, most: 512 };
@@ -65,12 +67,6 @@ pub(super) const REPORT: &str = "/swarm/1/report";
 pub(super) const MEMBERS: &str = "/swarm/1/members";
 pub(super) const REACH: &str = "/swarm/1/reach";
 pub(super) const REACH_GOSSIP: &str = "/swarm/1/reach-gossip";
-pub(super) const OFFER: &str = "/swarm/1/offer";
-pub(super) const DOCUMENT: &str = "/swarm/1/document";
-pub(super) const KEEP: &str = "/swarm/1/keep";
-pub(super) const PREHEAT: &str = "/swarm/1/preheat";
-pub(super) const DEMAND: &str = "/swarm/1/demand";
-pub(super) const SUMMARY: &str = "/swarm/1/summary";
 /// Timeout for the connection to a gossip port: allows for two lost SYNs.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -81,23 +77,6 @@ pub struct BrokenOff;
 
 /// A streamed response body; the channel closes when the requester disconnects.
 pub type Parts = mpsc::Receiver<Result<Bytes, BrokenOff>>;
-
-/// A request about a document: a small answer of a source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DocumentRequest {
-    /// The sender has a new one, of which the receiver should keep a copy.
-    Offer,
-    /// The sender wants one.
-    Get,
-    /// The receiver is to hold the files that one lists, or to drop them.
-    Keep,
-    /// The receiver is to fetch the pieces that one lists.
-    Preheat,
-    /// One byte each way: whether the receiver's readers wait for pieces. It answers when that changes.
-    Demand,
-    /// The sender wants the receiver's account of itself.
-    Summary,
-}
 
 /// Handles messages from members.
 pub trait PeerHandler: Send + Sync {
@@ -117,6 +96,7 @@ pub(super) struct Server {
     pub(super) linker: Linker,
     pub(super) members: Members,
     pub(super) handler: Arc<dyn PeerHandler>,
+    pub(super) routes: PeerRoutes,
     pub(super) failure_log: Mutex<FailureLog>,
     pub(super) connections: Mutex<HashMap<Peer, usize>>,
     /// Unauthenticated connections per address.
@@ -299,24 +279,17 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
-            OFFER | DOCUMENT | KEEP | PREHEAT | DEMAND | SUMMARY => {
-                let request = match path.as_str() {
-                    OFFER => DocumentRequest::Offer,
-                    KEEP => DocumentRequest::Keep,
-                    PREHEAT => DocumentRequest::Preheat,
-                    DEMAND => DocumentRequest::Demand,
-                    SUMMARY => DocumentRequest::Summary,
-                    _ => DocumentRequest::Get,
-                };
-                let answer = self.handler.asked_about_document(from, request, body).await;
-                answer.map_or_else(
-                    || status(StatusCode::NOT_FOUND, "no such document"),
-                    |body| Response::new(Reply::Whole(Full::new(body))),
-                )
-            }
             // Boxed: this future is rare, and larger than all others together.
             REACH | REACH_GOSSIP => Box::pin(self.dial_back(from, &path, &body)).await,
-            _ => status(StatusCode::NOT_FOUND, "no such request in this version"),
+            _ => {
+                let Some(answer) = self.routes.answer(&path, from, body) else {
+                    return status(StatusCode::NOT_FOUND, "no such request in this version");
+                };
+                match answer.await {
+                    Some(body) => Response::new(Reply::Whole(Full::new(body))),
+                    None => status(StatusCode::NOT_FOUND, "no such document"),
+                }
+            }
         }
     }
 

@@ -17,7 +17,9 @@ use url::Url;
 use super::put::PutId;
 use super::{Caller, Collections, Error, spelling};
 use crate::settings::canonical;
-use crate::sources::{Located, S3_SCHEME, path};
+use crate::sources::Located;
+use crate::upstream::source::client::S3_SCHEME;
+use crate::upstream::source::path;
 
 const MAIN: &str = "main";
 const LATEST: &str = "latest";

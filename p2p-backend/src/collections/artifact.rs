@@ -24,7 +24,7 @@ use super::{Caller, Collections, Error};
 use crate::cache::lock;
 use crate::origin::Origin;
 use crate::proxy::ANY_MANIFEST;
-use crate::transfer::upstream::REGISTRY;
+use crate::upstream::REGISTRY;
 
 /// Beyond this many logins all are dropped, which costs a token each.
 const MAX_LOGINS: usize = 1024;
@@ -140,8 +140,8 @@ impl Collections {
         caller: &Caller,
     ) -> Result<Option<HeaderValue>, Error> {
         let (own, lends) = self
-            .driver
             .upstreams
+            .links()
             .registry_client(registry)
             .ok_or_else(|| Error::Invalid(format!("{registry} is not configured")))?;
         let theirs = caller.credential.authorization.as_ref();
@@ -234,8 +234,7 @@ impl Collections {
         let (origin, Manifest { config, layers, .. }) = (Origin::Registry { registry, repo }, manifest);
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
         let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
-        let access =
-            |layer: &Descriptor| layer.object().map(|stated| self.driver.scopes().access(&origin.to_string(), stated));
+        let access = |layer: &Descriptor| layer.object().map(|stated| self.scopes.access(&origin.to_string(), stated));
         let file = |path: &str, layer: &Descriptor| Ok(File::of_access(path.to_owned(), layer.size, &access(layer)?));
         let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)

@@ -18,10 +18,9 @@ use nydus_scheduler::{Object, Peer};
 
 use super::listing::File;
 use super::put::ORIGIN;
-use super::revisions::{among_members, is_due};
-use super::sums::SIGNATURE;
 use super::{Caller, Collections, Error};
 use crate::cache::document::Document;
+use crate::documents::{SIGNATURE, among_members, is_due};
 use crate::settings::canonical;
 
 /// For the home nodes of all layers of an image, while a pull waits.
@@ -77,11 +76,10 @@ impl Collections {
     }
 
     async fn find_index(self: &Arc<Self>, layer: Digest, key: Digest, is_urgent: bool) -> Option<Claim> {
-        if let Some(own) = self.driver.document(key).await {
+        if let Some(own) = self.documents.get(key).await {
             let mut claim = claim_in(&layer, &own.body)?;
             let index = file_of(&claim).ok()?.object.0;
-            claim.is_held =
-                self.driver.store.is_asleep(&index) || self.driver.store.held(&index).is_some_and(|pin| pin.proved());
+            claim.is_held = self.store.is_asleep(&index) || self.store.held(&index).is_some_and(|pin| pin.proved());
             if claim.is_held && is_due(&own) {
                 self.sign_index(key, own.body.clone()).await;
             }
@@ -91,26 +89,26 @@ impl Collections {
             return Some(claim);
         }
         // With many layers, and on a busy node, the home nodes would not answer in time.
-        if is_urgent && let Some(claim) = self.trusted_claim(&layer, key, self.driver.held_copy(key).await) {
+        if is_urgent && let Some(claim) = self.trusted_claim(&layer, key, self.documents.held_copy(key).await) {
             return Some(claim);
         }
-        self.trusted_claim(&layer, key, self.driver.document_of_peers_within(key, is_urgent.then_some(URGENT)).await)
+        self.trusted_claim(&layer, key, self.documents.of_peers_within(key, is_urgent.then_some(URGENT)).await)
     }
 
     fn trusted_claim(&self, layer: &Digest, key: Digest, theirs: Option<Document>) -> Option<Claim> {
         let theirs = theirs?;
-        let signer = self.driver.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let signer = self.peers.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
         let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(layer, &theirs.body)? };
-        (!self.driver.documents.has(&key_of_liar(&signer))).then_some(claim)
+        (!self.documents.disk().has(&key_of_liar(&signer))).then_some(claim)
     }
 
     /// Signs an index for each scope that has delivered its layer to this node.
     async fn sign_for_copies(&self, layer: Digest, body: &Bytes) {
-        let store = self.driver.store.clone();
-        for name in self.driver.blocking(move || store.copies(&layer)).await {
+        let store = self.store.clone();
+        for name in self.tasks.blocking(move || store.copies(&layer)).await {
             self.driver.wake(name).await;
-            if self.driver.document(key_of(&name)).await.is_none_or(|own| is_due(&own) || own.body != *body)
-                && let Some(pin) = self.driver.store.held(&name)
+            if self.documents.get(key_of(&name)).await.is_none_or(|own| is_due(&own) || own.body != *body)
+                && let Some(pin) = self.store.held(&name)
                 && self.driver.is_whole(&pin).await
             {
                 self.sign_index(key_of(&name), body.clone()).await;
@@ -120,8 +118,8 @@ impl Collections {
 
     async fn sign_index(&self, key: Digest, body: Bytes) {
         let mut document = among_members(body);
-        document.set_header(SIGNATURE, self.driver.sign_sums(&key, &document.body).map(hex::encode));
-        self.driver.keep_document(key, &document, None).await;
+        document.set_header(SIGNATURE, self.peers.sign_sums(&key, &document.body).map(hex::encode));
+        self.documents.keep(key, &document, None).await;
     }
 
     pub(crate) async fn index_content(&self, claim: &Claim, request: &Parts) -> Result<Response, Error> {
@@ -144,7 +142,7 @@ impl Collections {
         let signer = Peer(digest(claim.signer.as_deref().unwrap_or_default())?.0);
         tracing::error!(%signer, layer = claim.layer, "a peer has signed a false index; the snapshotter's log names the containers");
         self.driver.distrust(signer, Object(digest(&claim.layer)?));
-        self.driver.keep_document(key_of_liar(&signer), &Document::default(), None).await;
+        self.documents.keep(key_of_liar(&signer), &Document::default(), None).await;
         Ok(())
     }
 }

@@ -15,7 +15,8 @@ use crate::cache::lock;
 use crate::cache::store::Retained;
 use crate::origin::Origin;
 use crate::scope;
-use crate::sources::{Listed, path};
+use crate::sources::Listed;
+use crate::upstream::source::path;
 
 /// Listings that stay in memory, and the files in all of them. The last one always does.
 const KEPT: (usize, usize) = (256, 100_000);

@@ -3,6 +3,7 @@
 //! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
 //! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
 
+pub(crate) mod order;
 mod pause;
 
 use std::collections::BTreeSet;
@@ -20,12 +21,10 @@ use super::artifact::Platform;
 use super::listing::{File, Listing, Shape};
 use super::{Caller, Collections, Error};
 use crate::cache::lock;
-use crate::cluster::DocumentRequest;
 use crate::cluster::member::{Member, Standing};
 use crate::origin::Origin;
-use crate::status::host_name;
-use crate::transfer::local::Unanswered;
-use crate::transfer::preheat::{Answer, MAX_BYTES, MAX_PARTS, Order, Part};
+use crate::peers::{Unanswered, host_name};
+use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part};
 use pause::Pause;
 
 /// Orders that a node has at once: one would leave its link idle between them.
@@ -98,8 +97,8 @@ impl Collections {
         if let Address::Artifact { registry, repository, revision } = &listing.address {
             self.proxy.publish_if_public(registry, repository, revision);
         }
-        self.driver.await_joining(JOINING).await;
-        let (own, mut others) = self.driver.members();
+        self.peers.await_joining(JOINING).await;
+        let (own, mut others) = self.peers.members();
         let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
         let counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
         let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
@@ -123,7 +122,7 @@ impl Collections {
         let (read, _) = tokio::select! {
             done = join(run.read(&listing, &caller), followers) => done,
             never = run.pause.control() => match never {},
-            never = run.pause.watch(|known| self.driver.watch_demand(known)) => match never {},
+            never = run.pause.watch(|known| self.worker.watch_demand(known)) => match never {},
         };
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
         let mut report = lock(report).clone();
@@ -189,7 +188,7 @@ impl Run<'_> {
             own.admit(file, caller).await.map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
         };
         let attempt = |at: usize| async move {
-            own.driver.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
+            own.worker.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
         };
         let state = tokio::select! {
             state = self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))) => state,
@@ -247,7 +246,7 @@ impl Run<'_> {
     /// A member that does not answer has none; its orders report why.
     async fn watch_demand(&self, member: &Member, known: bool) -> bool {
         let request = vec![u8::from(known)].into();
-        let answer = self.collections.driver.ask_member(member, DocumentRequest::Demand, request, 1).await;
+        let answer = self.collections.peers.ask_member(member, DEMAND, request, 1).await;
         if answer.is_err() {
             tokio::time::sleep(TRIES.1).await;
         }
@@ -255,14 +254,14 @@ impl Run<'_> {
     }
 
     async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {
-        let (failed, driver) = (|why: &str| State::Failed(why.to_owned()), &self.collections.driver);
+        let failed = |why: &str| State::Failed(why.to_owned());
         // The first order fetches nothing.
         if self.read.subscribe().wait_for(|read| at == 0 || *read > Some(at)).await.is_err() {
             return Err(failed("the preheat has ended"));
         }
         let order =
             serde_json::to_vec(&self.orders[at].clone().unscoped()).map_err(|error| failed(&error.to_string()))?;
-        let asked = driver.ask_member(member, DocumentRequest::Preheat, order.into(), MAX_ANSWER);
+        let asked = self.collections.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
         let answer = match tokio::time::timeout(TIMEOUT, asked).await {
             Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,
             Ok(Err(Unanswered::Older)) => return Err(State::Unsupported),

@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use super::address::Address;
 use super::ledger::Reservation;
 use super::listing::{File, Listing, Shape};
-use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use super::{Caller, Collections, Error, Progress};
 use crate::cache::document::seconds_since_1970;
 use crate::cache::lock;
 use crate::cache::store::Pin;
-use crate::origin::Origin;
+use crate::origin::{Origin, PUT_SOURCE};
 use crate::transfer::verification::Verification;
 
 /// Bytes of an index: the sums of 1 TiB, and the most files.
@@ -98,7 +98,7 @@ pub(super) fn read_index(bytes: &[u8]) -> Result<(Index, Vec<File>), Error> {
     Ok((index, files))
 }
 
-fn object_of(sha256: &Digest) -> Object {
+pub(crate) fn object_of(sha256: &Digest) -> Object {
     Object::put(std::array::from_fn(|at| sha256.0[at]))
 }
 
@@ -165,7 +165,7 @@ impl Collections {
         if put.expires <= seconds_since_1970() || u32::try_from(put.expires).is_err() {
             return Err(Error::Invalid("its end is in the past, or after the year 2105; give another --ttl".into()));
         }
-        let nodes = 1 + self.driver.other_members().len();
+        let nodes = 1 + self.peers.other_members().len();
         if !(1..=MAX_REPLICAS).contains(&put.replicas) {
             return Err(Error::Invalid(format!("give 1 to {MAX_REPLICAS} replicas")));
         } else if usize::from(put.replicas) > nodes {
@@ -192,9 +192,8 @@ impl Collections {
 
     async fn pin_of(&self, file: &File) -> Result<Pin, Error> {
         self.driver.wake(file.object.0).await;
-        let is_other =
-            self.driver.store.held(&file.object.0).is_some_and(|pin| pin.proved() && pin.size() != file.size);
-        let pin = (!is_other).then(|| self.driver.store.pin(file.object.0, file.size)).flatten();
+        let is_other = self.store.held(&file.object.0).is_some_and(|pin| pin.proved() && pin.size() != file.size);
+        let pin = (!is_other).then(|| self.store.pin(file.object.0, file.size)).flatten();
         pin.ok_or_else(|| Error::Invalid(format!("{:?} has the sha256 of a file of another size", file.path)))
     }
 
@@ -280,7 +279,7 @@ impl Collections {
         let put = PutId { hash: std::array::from_fn(|at| hash[at]), size, expires: expires as u32 };
         let finished = async {
             let (ledger, blob) = (self.ledger.clone(), [(put.index().object.0, u64::from(size))].into());
-            let _index = self.driver.blocking(move || ledger.reserve(blob)).await?;
+            let _index = self.tasks.blocking(move || ledger.reserve(blob)).await?;
             self.store(&put.index(), 0, index.into()).await?;
             let listing = self.list(&put.address(), &Caller::node()).await?;
             self.fetch(&listing, &Caller::node(), &Progress::default()).await?;

@@ -14,10 +14,10 @@ use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Access, Object};
 
 use super::listing::{File, Listing};
-use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use super::{Caller, Collections, Error, Progress};
 use crate::cache::pieces::PieceSource;
 use crate::cache::store::Pin;
-use crate::origin::{Credential, Origin};
+use crate::origin::{Credential, Origin, PUT_SOURCE};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
@@ -44,10 +44,9 @@ impl Collections {
                 // As a private blob it is never read speculatively from its origin, which does not exist.
                 let context = context(access(Some([0; 32])))?;
                 self.driver.wake(file.object.0).await;
-                self.driver.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
+                self.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
                 // The size of an index is a caller's claim.
-                if self.driver.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size)
-                {
+                if self.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size) {
                     return Err(Error::Missing("its size is not that of the cached file".into()));
                 }
                 self.driver.admit(&context.access, file.size);
@@ -88,7 +87,7 @@ impl Collections {
         match Origin::parse(&file.origin) {
             Origin::Source { name, locator } => Ok(self.sources.confirm(name, locator, &context.credential).await?),
             Origin::Registry { .. } => {
-                let confirmed = Box::pin(self.driver.upstreams.confirm(&context.call())).await;
+                let confirmed = Box::pin(self.upstreams.probe().confirm(&context.call())).await;
                 confirmed.map(drop).map_err(|error| Arc::new(error).into())
             }
         }
@@ -124,10 +123,9 @@ impl Collections {
     pub(crate) fn status(&self, listing: &Listing) -> Status {
         let mut status = Status::default();
         for file in listing.distinct() {
-            let asleep =
-                || self.driver.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
+            let asleep = || self.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
             for (source, bytes) in
-                self.driver.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
+                self.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
             {
                 status.cached += bytes;
                 match source {
@@ -142,7 +140,7 @@ impl Collections {
 
     async fn open(&self, file: &File, caller: &Caller, urgency: Urgency) -> Result<(Pin, Arc<FetchContext>), Error> {
         let context = FetchContext { whole: true, urgency, ..self.admit(file, caller).await? };
-        let pin = self.driver.store.pin(file.object.0, file.size);
+        let pin = self.store.pin(file.object.0, file.size);
         Ok((
             pin.ok_or_else(|| Error::Unavailable("it is being read with another size; try again".into()))?,
             context.into(),
@@ -153,7 +151,7 @@ impl Collections {
     async fn read(&self, pin: &Pin, context: &Arc<FetchContext>, mut take: impl FnMut(Bytes)) -> Result<(), Error> {
         let reader = BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), 0..pin.size(), Held::new());
         let mut reader = reader.with(Verification::of_whole(pin));
-        let limit = self.stall.max(self.driver.upstreams.whole_blob());
+        let limit = self.stall.max(self.upstreams.whole_blob());
         let silent = |_| Error::Unavailable(format!("no source has sent a byte for {limit:?}"));
         while let Some(bytes) = tokio::time::timeout(limit, reader.next()).await.map_err(silent)?? {
             take(bytes);
@@ -228,8 +226,8 @@ impl Collections {
 
     /// Brings all files of a listing, which are retained, onto this node's disk.
     pub(super) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
-        let (store, blobs) = (self.driver.store.clone(), listing.blobs());
-        self.driver
+        let (store, blobs) = (self.store.clone(), listing.blobs());
+        self.tasks
             .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))
             .await;
         self.prove(listing, caller, Urgency::Demand, progress).await?;
@@ -247,9 +245,9 @@ impl Collections {
                 )));
             }
         }
-        let dir = self.driver.store.dir().to_owned();
+        let dir = self.store.dir().to_owned();
         Ok(self
-            .driver
+            .tasks
             .blocking(move || Ok::<_, std::io::Error>(nix::unistd::syncfs(std::fs::File::open(dir)?)?))
             .await?)
     }

@@ -21,17 +21,16 @@ use super::address::Address;
 use super::image::Part;
 use super::listing::Listing;
 use super::revisions::revision_of;
-use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use super::{Caller, Collections, Error, Progress};
 use crate::counters::ResponseLabels;
-use crate::origin::{Origin, is_repo};
+use crate::origin::{Listener, Origin, PUT_SOURCE, is_repo};
 use crate::proxy::request::{NO_PEER, Refused, is_tag, urgency};
 use crate::proxy::{CONTENT_DIGEST, ping};
 use crate::serve::prefetch::VERIFIES;
 use crate::serve::range;
 use crate::serve::range::Wanted;
-use crate::sources::Listener;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::REGISTRY;
+use crate::upstream::REGISTRY;
 
 pub(super) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
 /// How long a pull waits for a proof. containerd gives up on headers after 30 s, and asks again after 429.
@@ -83,11 +82,7 @@ impl Collections {
             let body = Json(json!({"errors": [{"code": code, "message": format!("nydus-p2p: {error}")}]}));
             (error.status(), header.map(|header| [header]), body).into_response()
         });
-        self.driver
-            .metrics
-            .requests
-            .get_or_create(&ResponseLabels { kind: "image", code: answer.status().as_u16() })
-            .inc();
+        self.metrics.requests.get_or_create(&ResponseLabels { kind: "image", code: answer.status().as_u16() }).inc();
         answer
     }
 

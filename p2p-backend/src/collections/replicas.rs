@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _};
 use nydus_scheduler::Peer;
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,12 @@ use super::listing::Listing;
 use super::put::PutId;
 use super::{Caller, Collections, Error, Progress};
 use crate::cache::lock;
-use crate::transfer::local::Responder;
+use crate::cluster::{DocumentRequest, PeerRoute};
 
+/// Asks a node to hold a put, or to drop it.
+pub(crate) const KEEP: PeerRoute = DocumentRequest::Keep.route();
+/// For a peer's answer to [`KEEP`], which does not wait for its download.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 /// Unanswered requests in a row after which another node is asked.
 const MAX_SILENCES: u32 = 3;
@@ -54,22 +58,18 @@ enum Answer {
     Failed(String),
 }
 
-impl Responder for Collections {
-    fn asked(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {
-        async move {
-            let Request { id, replica } = serde_json::from_slice(&request).ok()?;
-            let id: PutId = id.parse().ok()?;
-            let answer = match replica {
-                Some(replica) => self.hold(id, replica).await,
-                None => self.drop_put(id).await.map(|_| Answer::Done),
-            };
-            serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string()))).ok().map(Bytes::from)
-        }
-        .boxed()
-    }
-}
-
 impl Collections {
+    /// Answers [`KEEP`].
+    pub(crate) async fn answer_peer(self: Arc<Self>, _: Peer, request: Bytes) -> Option<Bytes> {
+        let Request { id, replica } = serde_json::from_slice(&request).ok()?;
+        let id: PutId = id.parse().ok()?;
+        let answer = match replica {
+            Some(replica) => self.hold(id, replica).await,
+            None => self.drop_put(id).await.map(|_| Answer::Done),
+        };
+        serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string()))).ok().map(Bytes::from)
+    }
+
     async fn hold(self: &Arc<Self>, id: PutId, replica: Replica) -> Result<Answer, Error> {
         let url = id.address().to_string();
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
@@ -82,7 +82,7 @@ impl Collections {
             let (own, fetch) = (self.clone(), Arc::new(Fetch::default()));
             (
                 fetch.clone(),
-                self.driver.spawn(async move {
+                self.tasks.spawn(async move {
                     let held = async {
                         let listing = own.list(&id.address(), &Caller::node()).await?;
                         let _reservation = own.reserve(&listing).await?;
@@ -116,14 +116,14 @@ impl Collections {
 
     /// Removes a put from all members that answer.
     pub(super) async fn drop_everywhere(&self, id: PutId) -> Result<u64, Error> {
-        let peers: Vec<Peer> = self.driver.other_members().into_iter().map(|(peer, _)| peer).collect();
+        let peers: Vec<Peer> = self.peers.other_members().into_iter().map(|(peer, _)| peer).collect();
         futures::stream::iter(peers).for_each_concurrent(CONCURRENCY, |peer| self.ask(peer, id, None).map(drop)).await;
         self.drop_put(id).await
     }
 
     async fn ask(&self, peer: Peer, id: PutId, replica: Option<Replica>) -> Option<Answer> {
         let request = serde_json::to_vec(&Request { id: id.to_string(), replica }).ok()?;
-        serde_json::from_slice(&self.driver.ask_keeper(peer, request.into()).await?).ok()
+        serde_json::from_slice(&self.peers.ask(peer, KEEP, request.into(), KEEP_TIMEOUT).await?).ok()
     }
 
     /// Returns when `wanted` nodes hold a put that this one has. If too few can, a new put is withdrawn.
@@ -137,11 +137,11 @@ impl Collections {
         let before = self.ledger.get(&listing.url()).and_then(|record| record.replica.clone());
         let is_holder = |peer: &Peer| before.as_ref().is_some_and(|before| before.holders.contains(&peer.0));
         // The best last: holders, then other zones, and else in an order that a repeated put finds again.
-        let mut candidates = self.driver.other_members();
+        let mut candidates = self.peers.other_members();
         candidates.sort_by_cached_key(|(peer, is_near)| {
             (is_holder(peer), !is_near, *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes())
         });
-        let (me, others) = (self.driver.peer().map(|me| me.0), usize::from(wanted).saturating_sub(1));
+        let (me, others) = (self.peers.peer().map(|me| me.0), usize::from(wanted).saturating_sub(1));
         let (mut chosen, mut reasons) = (Vec::<(Peer, u32)>::new(), BTreeSet::new());
         let replica = loop {
             chosen
@@ -189,9 +189,9 @@ impl Collections {
 
     /// Replaces the lost holders of a put, if this node is the first of those that are left.
     pub(super) async fn repair(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
-        let (Some(replica), Some(me)) = (&record.replica, self.driver.peer()) else { return Ok(()) };
+        let (Some(replica), Some(me)) = (&record.replica, self.peers.peer()) else { return Ok(()) };
         let members: BTreeSet<[u8; 32]> =
-            self.driver.other_members().iter().map(|(peer, _)| peer.0).chain([me.0]).collect();
+            self.peers.other_members().iter().map(|(peer, _)| peer.0).chain([me.0]).collect();
         let left: Vec<&[u8; 32]> = {
             let mut absent = lock(&self.replicas.absent);
             absent.retain(|peer, _| !members.contains(peer));

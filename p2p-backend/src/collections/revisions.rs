@@ -11,8 +11,8 @@ use nydus_rafs::Digest;
 use super::Collections;
 use super::address::Address;
 use super::image::Image;
-use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::cache::lock;
+use crate::documents::{among_members, is_due};
 
 /// Images of one repository; the oldest go.
 const MAX_LINES: usize = 256;
@@ -51,9 +51,9 @@ impl Collections {
             }
         };
         add(&mut lines, lock(&self.revisions).get(&key).map_or(&[], String::as_bytes));
-        add(&mut lines, &self.driver.document(key).await.unwrap_or_default().body);
+        add(&mut lines, &self.documents.get(key).await.unwrap_or_default().body);
         if digest.is_none_or(|digest| revision_of(&lines, digest).is_none()) {
-            add(&mut lines, &self.driver.hint_of_peers(key).await.unwrap_or_default().body);
+            add(&mut lines, &self.documents.hint_of_peers(key).await.unwrap_or_default().body);
         }
         lines
     }
@@ -68,7 +68,7 @@ impl Collections {
     pub(super) async fn note_image(&self, address: &Address, image: &Image) {
         let parts: Vec<String> = image.parts().map(|part| short(&part.digest)).collect();
         let (key, line) = (key_of(address), format!("{}\t{}", address.revision(), parts.join(" ")));
-        let before = self.driver.document(key).await;
+        let before = self.documents.get(key).await;
         if before
             .as_ref()
             .is_some_and(|own| !is_due(own) && String::from_utf8_lossy(&own.body).lines().any(|known| known == line))
@@ -87,17 +87,6 @@ impl Collections {
             }
             revisions.insert(key, body.clone());
         }
-        self.driver.keep_document(key, &among_members(body.into()), before.as_ref()).await;
+        self.documents.keep(key, &among_members(body.into()), before.as_ref()).await;
     }
-}
-
-/// Returns a document that is public among the members, which may read every cached piece too.
-pub(super) fn among_members(body: bytes::Bytes) -> Document {
-    let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
-    Document { head, body, ..Document::default() }
-}
-
-/// Whether a document is to be offered again: its home nodes may have changed.
-pub(super) fn is_due(document: &Document) -> bool {
-    document.age().is_none_or(|age| age.as_secs() >= 3600)
 }

@@ -18,12 +18,10 @@ use super::address::Address;
 use super::image::Image;
 use super::ledger::Claim;
 use super::listing::{Listing, Shape};
-use super::revisions::{among_members, is_due};
 use super::{Caller, Collections, Error, Progress, spelling};
 use crate::cache::lock;
+use crate::documents::{SIGNATURE, among_members, is_due};
 
-/// The header of a document of sums with its signer and signature.
-pub(super) const SIGNATURE: &str = "signature";
 /// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within five minutes.
 const ABANDONED: Duration = Duration::from_secs(900);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,7 +52,7 @@ fn key_of(id: &Digest) -> Digest {
 impl Collections {
     async fn build(&self, listing: &Arc<Listing>, sums: Bytes) -> Result<Image, Error> {
         let listing = listing.clone();
-        self.driver.blocking(move || Image::new(&listing, &sums)).await
+        self.tasks.blocking(move || Image::new(&listing, &sums)).await
     }
 
     /// Returns the image of a listing, which has the part `wanted`. A proof goes on when this is dropped.
@@ -108,7 +106,7 @@ impl Collections {
             return Some(sums.concat().into());
         }
         let id = listing.id();
-        let own = self.driver.document(key_of(&id)).await?;
+        let own = self.documents.get(key_of(&id)).await?;
         if is_due(&own) {
             self.publish(&id, &own.body).await;
         }
@@ -117,8 +115,8 @@ impl Collections {
 
     async fn publish(&self, id: &Digest, sums: &Bytes) {
         let mut document = among_members(sums.clone());
-        document.set_header(SIGNATURE, self.driver.sign_sums(id, sums).map(hex::encode));
-        self.driver.keep_document(key_of(id), &document, None).await;
+        document.set_header(SIGNATURE, self.peers.sign_sums(id, sums).map(hex::encode));
+        self.documents.keep(key_of(id), &document, None).await;
     }
 
     async fn image_of_peers(
@@ -129,7 +127,7 @@ impl Collections {
     ) -> Option<Image> {
         let (id, url) = (listing.id(), listing.url());
         let theirs = if wanted.is_some() || self.trusts_sums {
-            self.driver.hint_of_peers(key_of(&id)).await?
+            self.documents.hint_of_peers(key_of(&id)).await?
         } else {
             return None;
         };
@@ -137,7 +135,7 @@ impl Collections {
         if let Some(wanted) = wanted {
             return image.part(wanted).is_some().then_some(image);
         }
-        let signer = self.driver.trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let signer = self.peers.trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
         let claim = Claim { signer: signer.0, layer: image.layer.digest.to_string(), is_refuted: false };
         let records = self.ledger.records();
         if records
@@ -176,7 +174,7 @@ impl Collections {
         });
         running.insert(id, proof.clone());
         let (own, task, listing, caller) = (self.clone(), proof.clone(), listing.clone(), caller.clone());
-        self.driver.spawn(async move {
+        self.tasks.spawn(async move {
             let abandoned = async || {
                 while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
                     tokio::time::sleep(left).await;
@@ -195,7 +193,7 @@ impl Collections {
                 }
                 Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
             }
-            let is_kept = outcome.is_ok() && !own.driver.documents.has(&key_of(&id));
+            let is_kept = outcome.is_ok() && !own.documents.disk().has(&key_of(&id));
             task.outcome.send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
             if is_kept {
                 abandoned().await;
@@ -297,7 +295,7 @@ impl Collections {
         }
         let unpack =
             move || nydus_registry::input::read_stream(flate2::read::MultiGzDecoder::new(&layer[..]), MAX_LAYER);
-        let tar = self.driver.blocking(unpack).await;
+        let tar = self.tasks.blocking(unpack).await;
         tar.map(Bytes::from)
             .map_err(|error| Error::Invalid(format!("{}: its bootstrap cannot be unpacked: {error}", listing.address)))
     }

@@ -28,7 +28,7 @@ impl Collections {
         change: impl FnOnce(&mut Option<Record>) + Send + 'static,
     ) -> Result<(), Error> {
         let ledger = self.ledger.clone();
-        Ok(self.driver.blocking(move || ledger.change(&url, change)).await?)
+        Ok(self.tasks.blocking(move || ledger.change(&url, change)).await?)
     }
 
     /// Changes the record of a listing, which is made if need be.
@@ -72,7 +72,7 @@ impl Collections {
                 // Its origin has no scope, or has left the configuration.
                 _ => continue,
             };
-            let name = |digest| self.driver.scopes().object(&origin, Object(digest)).0.to_string();
+            let name = |digest| self.scopes.object(&origin, Object(digest)).0.to_string();
             let blobs = record.digests().map(|(digest, size)| (name(digest), size)).collect();
             let scoped = Record { blobs, ..Record::clone(&record) };
             if let Err(error) = self.change(record.url.clone(), |record| *record = Some(scoped)).await {
@@ -83,22 +83,22 @@ impl Collections {
 
     pub(super) async fn reserve(&self, listing: &Listing) -> Result<Reservation, Error> {
         let (ledger, blobs) = (self.ledger.clone(), listing.blobs());
-        self.driver.blocking(move || ledger.reserve(blobs)).await
+        self.tasks.blocking(move || ledger.reserve(blobs)).await
     }
 
     /// Evicts those of the blobs that are not retained or being read. Returns the freed bytes.
     pub(super) async fn delete(&self, blobs: Vec<Digest>) -> u64 {
-        let (store, ledger) = (self.driver.store.clone(), self.ledger.clone());
+        let (store, ledger) = (self.store.clone(), self.ledger.clone());
         let delete = move || {
             ledger.release_reservations();
             store.prune(Some(&blobs.into_iter().collect()), 0).freed
         };
-        self.driver.blocking(delete).await
+        self.tasks.blocking(delete).await
     }
 
     /// Returns the cached and the kept items, and the blobs of each source. Blocks.
     pub(crate) fn items(&self) -> (Vec<Item>, BTreeMap<String, BTreeSet<String>>) {
-        let (store, mut by_source) = (&self.driver.store, BTreeMap::<String, BTreeSet<String>>::new());
+        let (store, mut by_source) = (&self.store, BTreeMap::<String, BTreeSet<String>>::new());
         let is_listed = |record: &&Arc<Record>| {
             record.keeps() || !record.claims.is_empty() || record.digests().any(|(blob, _)| store.has(&blob))
         };
@@ -107,10 +107,9 @@ impl Collections {
             records.iter().filter(is_listed).map(|record| (record.url.clone(), describe(record))).collect();
         let recorded: BTreeSet<String> =
             items.values().filter(|item| !item.url.starts_with("oci:")).flat_map(|item| item.blobs.clone()).collect();
-        for document in self.driver.documents.files() {
+        for document in self.documents.disk().files() {
             let Some(blob) = self
-                .driver
-                .scopes()
+                .scopes
                 .object_of(&document)
                 .filter(|object| store.has(&object.0))
                 .map(|object| object.0.to_string())
@@ -179,7 +178,7 @@ impl Collections {
             return Ok(Released { freed: self.drop_everywhere(id).await?, urls: vec![url] });
         }
         let own = self.clone();
-        let (mut items, _) = self.driver.blocking(move || own.items()).await;
+        let (mut items, _) = self.tasks.blocking(move || own.items()).await;
         // The cache knows commits and digests, so a URL without a revision names them all.
         let any_revision = address.filter(|address| removes && address.is_default()).map(|address| address.at(""));
         let is_revision =
@@ -231,7 +230,7 @@ impl Collections {
                 0 => {
                     self.end_idle_uploads();
                     let ledger = self.ledger.clone();
-                    self.driver.blocking(move || ledger.release_reservations()).await;
+                    self.tasks.blocking(move || ledger.release_reservations()).await;
                 }
                 2 => self.sweep().await,
                 _ => {}
@@ -262,7 +261,7 @@ impl Collections {
 
     /// Fetches again what a kept collection has lost, and forgets one that has left the cache.
     async fn refill(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
-        let store = &self.driver.store;
+        let store = &self.store;
         if !record.keeps() {
             let linger = if record.claims.is_empty() { LINGER.0 } else { LINGER.1 };
             if record.listed + linger < seconds_since_1970() && !record.digests().any(|(blob, _)| store.has(&blob)) {
@@ -285,9 +284,8 @@ impl Collections {
     async fn sweep(&self) {
         let named: HashSet<Digest> =
             self.ledger.records().iter().flat_map(|record| record.digests()).map(|(blob, _)| blob).collect();
-        let (store, idle_since) =
-            (self.driver.store.clone(), seconds_since_1970().saturating_sub(INTERVALS[2].as_secs()));
-        let mut blobs = self.driver.blocking(move || store.list()).await;
+        let (store, idle_since) = (self.store.clone(), seconds_since_1970().saturating_sub(INTERVALS[2].as_secs()));
+        let mut blobs = self.tasks.blocking(move || store.list()).await;
         blobs.retain(|(digest, blob, _)| {
             Object(*digest).check() == Check::Put && !named.contains(digest) && blob.last_read <= Some(idle_since)
         });

@@ -31,8 +31,8 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
 use crate::collections::Collections;
+use crate::services::Services;
 use crate::status::Status;
-use crate::transfer::Driver;
 
 /// Interval between checks that the socket exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,17 +69,17 @@ impl Control {
     }
 
     /// Serves until dropped, and makes the socket again if it is deleted.
-    pub(crate) async fn run(mut self, driver: Arc<Driver>, collections: Arc<Collections>, status: Arc<Status>) {
+    pub(crate) async fn run(mut self, services: Services, collections: Arc<Collections>, status: Arc<Status>) {
         let listed = collections.clone();
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
         let (asked, raised) = (epoch.clone(), epoch);
-        let prune = async move |driver, body| {
-            let pruned = prune(driver, body).await;
+        let prune = async move |services, body| {
+            let pruned = prune(services, body).await;
             raised.fetch_add(1, Ordering::Relaxed);
             pruned
         };
         let mut router = Router::new()
-            .route("/cache", get(move |driver| list(driver, listed)))
+            .route("/cache", get(move |services| list(services, listed)))
             .route("/status", get(async move || Json(&status.cluster().await.full).into_response()))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
@@ -88,8 +88,8 @@ impl Control {
             router = router.route("/swarm/forget/{digest}", post(forget));
         }
         let router = router
-            .with_state(driver.clone())
-            .merge(plain::routes(collections.clone()))
+            .with_state(services.clone())
+            .merge(plain::routes(&services, collections.clone()))
             .merge(collections::routes(collections))
             .layer(DefaultBodyLimit::max(MAX_BODY));
         loop {
@@ -100,7 +100,7 @@ impl Control {
                 }
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if driver.store.owns_dir() {
+            if services.store.owns_dir() {
                 self.listener =
                     listen(&self.path).inspect_err(|error| tracing::debug!(%error, "no control socket yet")).ok();
             }
@@ -114,25 +114,25 @@ async fn deleted(path: &Path) {
     }
 }
 
-async fn forget(State(driver): State<Arc<Driver>>, Part(digest): Part<String>) -> Reply {
+async fn forget(State(services): State<Services>, Part(digest): Part<String>) -> Reply {
     let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
     let digest = digest.ok_or((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits".into()))?;
-    Ok((StatusCode::ACCEPTED, Json(driver.forget(digest))).into_response())
+    Ok((StatusCode::ACCEPTED, Json(services.driver.forget(digest))).into_response())
 }
 
-async fn list(State(driver): State<Arc<Driver>>, collections: Arc<Collections>) -> Reply {
+async fn list(State(services): State<Services>, collections: Arc<Collections>) -> Reply {
     blocking(move || {
         let (items, sources) = collections.items();
-        by_digests(Cache { items, sources, ..driver.store.describe() }, &driver)
+        by_digests(Cache { items, sources, ..services.store.describe() }, &services)
     })
     .await
 }
 
 /// Returns the digests of the scoped blobs by their names. Blocks.
-fn stated(driver: &Driver) -> HashMap<Digest, Digest> {
-    let of_file = |document| Some((driver.scopes().object_of(&document)?.0, document.object()?.0));
-    let mut stated = driver.store.stated();
-    stated.extend(driver.documents.files().filter_map(of_file).filter(|(name, digest)| name != digest));
+fn stated(services: &Services) -> HashMap<Digest, Digest> {
+    let of_file = |document| Some((services.scopes.object_of(&document)?.0, document.object()?.0));
+    let mut stated = services.store.stated();
+    stated.extend(services.documents.disk().files().filter_map(of_file).filter(|(name, digest)| name != digest));
     stated
 }
 
@@ -142,8 +142,8 @@ fn listed_as(name: String, stated: &HashMap<Digest, Digest>) -> String {
 }
 
 /// Lists scoped blobs under the digests by which images and indexes name them. Copies in several scopes add up.
-fn by_digests(mut cache: Cache, driver: &Driver) -> Cache {
-    let stated = stated(driver);
+fn by_digests(mut cache: Cache, services: &Services) -> Cache {
+    let stated = stated(services);
     for (name, digest) in &stated {
         let name = name.to_string();
         let Some(mut copy) = cache.blobs.remove(&name) else { continue };
@@ -167,24 +167,24 @@ fn with_copies(mut digests: HashSet<Digest>, stated: &HashMap<Digest, Digest>) -
     digests
 }
 
-async fn prune(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
+async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
     let Prune { blobs, to } = parse(&body)?;
     let blobs = digests(blobs)?;
     blocking(move || {
-        let stated = stated(&driver);
+        let stated = stated(&services);
         let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
-        driver.upstreams.close_idle(blobs.is_none());
-        let documents = if blobs.is_none() { driver.documents.prune(to) } else { 0 };
-        let pruned = driver.store.prune(blobs.as_ref(), to);
+        services.upstreams.close_idle(blobs.is_none());
+        let documents = if blobs.is_none() { services.documents.disk().prune(to) } else { 0 };
+        let pruned = services.store.prune(blobs.as_ref(), to);
         let kept = pruned.kept.into_iter().map(|(name, reason)| (listed_as(name, &stated), reason)).collect();
         Pruned { freed: pruned.freed + documents, kept }
     })
     .await
 }
 
-async fn verify(State(driver): State<Arc<Driver>>, body: Bytes) -> Reply {
+async fn verify(State(services): State<Services>, body: Bytes) -> Reply {
     let blobs = digests(parse::<Verify>(&body)?.blobs)?;
-    blocking(move || driver.verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&driver))))).await
+    blocking(move || services.driver.verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&services))))).await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {

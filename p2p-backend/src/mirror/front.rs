@@ -13,12 +13,16 @@ use nydus_registry::listener::{Connection, is_proxied};
 use url::Url;
 
 use crate::collections::Collections;
-use crate::counters::ResponseLabels;
+use crate::counters::{Metrics, ResponseLabels};
+use crate::origin::Listener;
 use crate::proxy::Proxy;
 use crate::proxy::prefixed::Prefixed;
 use crate::settings::PrepareError;
 use crate::settings::proxy::{ProxyConfig, Rule};
-use crate::sources::{Failure, Listener, Proxied, Sources, path};
+use crate::sources::catalog::Catalog;
+use crate::sources::{Failure, Proxied, Sources};
+use crate::upstream::source::client::FOLLOWED;
+use crate::upstream::source::path;
 
 /// Sends a download through the cluster without a rule.
 const USE_P2P: &str = "x-dragonfly-use-p2p";
@@ -26,7 +30,9 @@ const USE_P2P: &str = "x-dragonfly-use-p2p";
 #[derive(Debug)]
 pub(super) struct Front {
     pub(super) proxy: Arc<Proxy>,
-    pub(super) sources: Arc<Sources>,
+    pub(super) sources: Sources,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) metrics: Arc<Metrics>,
     pub(super) collections: Arc<Collections>,
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
@@ -82,7 +88,7 @@ impl Front {
             answer.headers_mut().insert(PROXY_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"nydus-p2p\""));
             return answer;
         }
-        if listener == Listener::Node && !is_proxied && request.headers().contains_key(crate::sources::FOLLOWED) {
+        if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
             return self.refuse(
                 StatusCode::FORBIDDEN,
                 "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
@@ -122,7 +128,7 @@ impl Front {
         }
         let is_forced =
             request.headers().get(USE_P2P).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
-        if let Some((source, locator)) = self.sources.server_of(&url) {
+        if let Some((source, locator)) = self.catalog.server_of(&url) {
             return Ok(Destination::File(Proxied {
                 source,
                 locator,
@@ -147,7 +153,7 @@ impl Front {
 
     fn refuse(&self, status: StatusCode, why: &str) -> Response {
         let labels = ResponseLabels { kind: "refused", code: status.as_u16() };
-        self.proxy.driver.metrics.requests.get_or_create(&labels).inc();
+        self.metrics.requests.get_or_create(&labels).inc();
         let headers = [("x-dragonfly-error-type", "proxy"), (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff")];
         (status, headers, format!("nydus-p2p: {why}\n")).into_response()
     }

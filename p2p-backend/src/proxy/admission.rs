@@ -80,7 +80,7 @@ impl Proxy {
                 return Ok((size, Held::new()));
             }
             Authorization::Fresh(size) | Authorization::Stale(size) => {
-                size.or_else(|| self.driver.store.held(&context.digest()).map(|pin| pin.size()))
+                size.or_else(|| self.store.held(&context.digest()).map(|pin| pin.size()))
             }
             Authorization::Unknown => None,
         };
@@ -146,7 +146,7 @@ impl Proxy {
             let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }
-        let is_early = || begun.elapsed() < self.driver.upstreams.whole_blob() / 2;
+        let is_early = || begun.elapsed() < self.upstreams.whole_blob() / 2;
         match check.await {
             // The shared check belonged to a caller with a shorter timeout.
             Err(error) if matches!(*error, UpstreamError::Silent { .. }) && is_early() => {
@@ -163,7 +163,7 @@ impl Proxy {
             Some(asked) if asked.elapsed() < RECHECK => return true,
             Some(asked) => *asked = Instant::now(),
         }
-        self.driver
+        self.tasks
             .spawn(self.driver.clone().check_in_background(content.context.access.object, self.check(content, None)));
         true
     }

@@ -71,7 +71,7 @@ impl Proxy {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if lists {
-            response_headers.insert(CACHED, text(&format_ranges(self.driver.store.ranges(&content.context.digest()))));
+            response_headers.insert(CACHED, text(&format_ranges(self.store.ranges(&content.context.digest()))));
         }
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
@@ -100,7 +100,7 @@ impl Proxy {
     /// Answers HEAD by the upstream's word alone: the caller is about to evict its copy, and this cache may evict too.
     async fn confirm(&self, context: &FetchContext) -> Result<Response, Failure> {
         let limit = self.headers_within;
-        let confirmed = tokio::time::timeout(limit, Box::pin(self.driver.upstreams.confirm(&context.call()))).await;
+        let confirmed = tokio::time::timeout(limit, Box::pin(self.upstreams.probe().confirm(&context.call()))).await;
         let size = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })??;
         let mut answer = Response::new(Body::empty());
         answer.headers_mut().insert(CONFIRM, HeaderValue::from_static("1"));
@@ -117,7 +117,7 @@ impl Proxy {
         held: Held,
         begun: Instant,
     ) -> Result<(), Failure> {
-        let pin = self.driver.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
+        let pin = self.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
         let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
@@ -132,12 +132,12 @@ impl Proxy {
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
-        let Some(pin) = self.driver.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
+        let Some(pin) = self.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
         let context = content.context.clone();
         content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
             pin.note_stated(context.stated());
-            self.driver.names.note_blob(&context.access, size);
+            self.names.note_blob(&context.access, size);
         }
         let prefetches = content.prefetches && range.end - range.start < size;
         let is_verified = range == (0..size) && !context.verifies;
@@ -146,7 +146,7 @@ impl Proxy {
         if prefetches {
             reader.prefetch_rest();
         }
-        let limit = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
+        let limit = if content.context.whole { self.upstreams.whole_blob() } else { self.headers_within };
         let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
             if let UpstreamError::Invalid { .. } = *error {
                 // The cached size may be wrong.

@@ -23,8 +23,8 @@ use super::request::ParsedRequest;
 use super::tags::{Descriptor, Resolution, TagKey, accepts};
 use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
 use crate::origin::error::UpstreamError;
-use crate::transfer::upstream::consent::may_be_message;
-use crate::transfer::upstream::{Anonymous, Call};
+use crate::upstream::consent::may_be_message;
+use crate::upstream::{Anonymous, Call};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
@@ -54,12 +54,12 @@ impl<'r> TagRequest<'r> {
 
 impl Proxy {
     fn access_to(&self, request: &TagRequest<'_>, digest: Digest) -> Access {
-        self.driver.scopes().access(&request.access.origin, Object(digest)).by(request.access.caller)
+        self.scopes.access(&request.access.origin, Object(digest)).by(request.access.caller)
     }
 
     /// Returns the cached manifest that `origin` may open by stating its digest.
     pub(super) fn kept_manifest(&self, origin: &str, digest: Digest) -> Option<Manifest> {
-        lock(&self.manifests).get(&self.driver.scopes().object(origin, Object(digest)).0)
+        lock(&self.manifests).get(&self.scopes.object(origin, Object(digest)).0)
     }
 
     /// Returns the cached manifest that the headers of a tag describe.
@@ -152,7 +152,7 @@ impl Proxy {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
             let (request, asked) = (TagRequest::new(call, true, ANONYMOUS_TOKEN), Instant::now());
-            let answer = proxy.driver.upstreams.head_anonymously(&request.call).await;
+            let answer = proxy.upstreams.probe().head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
             let kept = proxy.described_manifest(&request, headers);
             let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
@@ -262,8 +262,8 @@ impl Proxy {
     /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
     async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
         let call = Call { method: Method::HEAD, ..call.clone() };
-        let upstream = &self.driver.upstreams;
-        for via in upstream.mirrors(true) {
+        let upstream = &self.upstreams;
+        for via in upstream.links().mirrors(true) {
             if let Ok(answer) = upstream.send(via, &call).await
                 && !may_be_message(&answer.headers)
             {
@@ -281,7 +281,7 @@ impl Proxy {
 
     /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's headers.
     async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Fetched, UpstreamError> {
-        for via in self.driver.upstreams.mirrors(true) {
+        for via in self.upstreams.links().mirrors(true) {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => {
@@ -298,10 +298,10 @@ impl Proxy {
         call: &Call<'_>,
         digest: Option<&Digest>,
     ) -> Result<Fetched, UpstreamError> {
-        let upstream = &self.driver.upstreams;
+        let upstream = &self.upstreams;
         let mut answer = upstream.send(via, call).await?;
         let invalid = |reason: &str| UpstreamError::Invalid {
-            by: upstream.name(via, call.registry).to_owned(),
+            by: upstream.links().name(via, call.registry).to_owned(),
             reason: format!("{}: {reason}", call.path),
         };
         let mut body = BytesMut::new();
@@ -328,7 +328,7 @@ impl Proxy {
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };
         let manifest = Manifest { digest: found, media_type, body: body.freeze() };
-        let object = self.driver.scopes().object(&format!("{}/{}", call.registry, call.repo), Object(found));
+        let object = self.scopes.object(&format!("{}/{}", call.registry, call.repo), Object(found));
         lock(&self.manifests).keep(object.0, manifest.clone());
         Ok((manifest, answer.headers))
     }

@@ -10,9 +10,9 @@ use super::manifest::digest_of;
 use super::outage::ANONYMOUS_TOKEN;
 use super::request::{ParsedRequest, Target};
 use super::{ANY_MANIFEST, Proxy};
+use crate::names::key;
 use crate::origin::Origin;
-use crate::status::names::key;
-use crate::transfer::upstream::{Anonymous, Call};
+use crate::upstream::{Anonymous, Call};
 
 impl Proxy {
     /// `answer` has the headers of a successful response.
@@ -24,10 +24,9 @@ impl Proxy {
         };
         let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else { return };
         let origin = Origin::Registry { registry, repo }.to_string();
-        tag.inspect(|tag| self.driver.names.note_tag(&origin, &digest, tag));
+        tag.inspect(|tag| self.names.note_tag(&origin, &digest, tag));
         let manifest = self.kept_manifest(&origin, digest);
-        manifest
-            .and_then(|manifest| self.driver.names.note_manifest(self.driver.scopes(), &origin, tag, &manifest.body));
+        manifest.and_then(|manifest| self.names.note_manifest(&self.scopes, &origin, tag, &manifest.body));
     }
 
     /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the mirror has got:
@@ -35,16 +34,16 @@ impl Proxy {
     pub(crate) fn publish_if_public(self: &Arc<Self>, registry: &str, repo: &str, digest: &str) {
         let Some(parsed) = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok()) else { return };
         let key = key(&[Origin::Registry { registry, repo }.to_string().as_bytes(), &parsed.0]);
-        if !self.driver.names.should_ask(key) {
+        if !self.names.should_ask(key) {
             return;
         }
         let (own, path, [registry, repo]) =
             (self.clone(), format!("/v2/{repo}/manifests/{digest}"), [registry, repo].map(str::to_owned));
-        self.driver.spawn(async move {
+        self.tasks.spawn(async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: Some(&ANY_MANIFEST), ..Call::default() };
-            if let Anonymous::Granted(_) = own.driver.upstreams.head_anonymously(&call).await {
-                own.driver.names.publish(key);
+            if let Anonymous::Granted(_) = own.upstreams.probe().head_anonymously(&call).await {
+                own.names.publish(key);
             }
         });
     }
@@ -53,13 +52,13 @@ impl Proxy {
     pub(crate) fn settle_names(&self) {
         let is_granted =
             |access: &Access| self.driver.auth_cache(|cache, now| cache.lookup(access, now)) != Authorization::Unknown;
-        for (key, access) in self.driver.names.unsettled() {
+        for (key, access) in self.names.unsettled() {
             // A caller without a credential may have read with the lent account.
             let Origin::Registry { registry, .. } = Origin::parse(&access.origin) else { continue };
             let lends =
-                self.parser.lists(registry) && self.driver.upstreams.registry_client(registry).is_some_and(|it| it.1);
+                self.parser.lists(registry) && self.upstreams.links().registry_client(registry).is_some_and(|it| it.1);
             if !lends && is_granted(&access.by(ANONYMOUS_TOKEN)) {
-                self.driver.names.publish(key);
+                self.names.publish(key);
             }
         }
     }

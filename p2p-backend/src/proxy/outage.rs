@@ -19,7 +19,7 @@ use super::{Proxy, lock};
 use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::Anonymous;
+use crate::upstream::Anonymous;
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.
@@ -124,7 +124,7 @@ impl Proxy {
         }
         let (proxy, context) = (self.clone(), context.clone());
         self.probe(access.clone(), false, async move {
-            let answer = proxy.driver.upstreams.head_anonymously(&context.call()).await;
+            let answer = proxy.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
                     return Anonymous::Refused;
@@ -154,7 +154,7 @@ impl Proxy {
             probes.turn.clone()
         };
         let proxy = self.clone();
-        self.driver.spawn(async move {
+        self.tasks.spawn(async move {
             let mut is_open = turn.lock().await;
             let is_due = lock(&proxy.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
             let mut pause = None;

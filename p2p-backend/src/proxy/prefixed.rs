@@ -12,9 +12,9 @@ use http::{HeaderValue, Method, Uri};
 use super::request::RequestParser;
 use super::{CONTENT_DIGEST, Proxy};
 use crate::collections::{Caller, Collections};
+use crate::origin::Listener;
 use crate::settings::canonical;
-use crate::sources::Listener;
-use crate::transfer::upstream::REGISTRY;
+use crate::upstream::REGISTRY;
 
 /// The first components of the mirror's own images.
 const RESERVED: [&str; 3] = ["hf", "model", "put"];

@@ -19,7 +19,7 @@ impl Proxy {
     /// Answers with the newest profile that the cluster has, or with an empty body.
     pub(super) async fn profile(self: &Arc<Self>, blob: &ContentRequest) -> Result<Response, Failure> {
         let key = key_of(blob);
-        let lookup = async { Ok(tokio::join!(self.driver.document(key), self.driver.document_of_peers(key))) };
+        let lookup = async { Ok(tokio::join!(self.documents.get(key), self.documents.of_peers(key))) };
         let (_, (own, theirs)) = tokio::try_join!(self.admit(blob, None), lookup)?;
         let newest = theirs.into_iter().chain(own).max_by_key(|document| document.head.fetched);
         let body = newest.map(|document| document.body).filter(|body| body.len() <= MAX_PROFILE);
@@ -32,7 +32,7 @@ impl Proxy {
         let body = body.ok().and_then(Result::ok).ok_or(Refused::Profile)?;
         // Public among the members, which may read every cached piece too.
         let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
-        self.driver.keep_document(key_of(blob), &Document { head, body, ..Document::default() }, None).await;
+        self.documents.keep(key_of(blob), &Document { head, body, ..Document::default() }, None).await;
         Ok(Response::new(Body::empty()))
     }
 }

@@ -19,7 +19,7 @@ use super::{ANY_MANIFEST, Proxy};
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::settings::canonical;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::{Anonymous, Call};
+use crate::upstream::{Anonymous, Call};
 
 /// The registry is asked again after this time.
 const RECHECK: Duration = Duration::from_secs(86_400);
@@ -61,14 +61,9 @@ impl Proxy {
         let contents = image.manifests.iter().map(|text| manifest(text)).chain(image.blobs.iter().filter_map(blob));
         // The tag comes last, so that it never names what cannot be pulled.
         let mut is_refused = false;
-        let (names, origin) = (&self.driver.names, format!("{}/{}", canonical(&image.registry), image.repository));
+        let (names, origin) = (&self.names, format!("{}/{}", canonical(&image.registry), image.repository));
         let note = |(at, text): (usize, &String)| {
-            names.note_manifest(
-                self.driver.scopes(),
-                &origin,
-                image.tag.as_deref().filter(|_| at == 0),
-                text.as_bytes(),
-            )
+            names.note_manifest(&self.scopes, &origin, image.tag.as_deref().filter(|_| at == 0), text.as_bytes())
         };
         let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
         for content in contents.chain(tag) {
@@ -131,28 +126,28 @@ impl Proxy {
             let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());
             document.set_header(MEDIA_TYPE, manifest.map(|manifest| manifest.media_type));
         }
-        self.driver.keep_document(key, &document, before.as_ref()).await;
+        self.documents.keep(key, &document, before.as_ref()).await;
         Some(granted.is_some())
     }
 
     /// A record has the text of a manifest, which containerd may have from another registry. So one with a scope must deliver it.
     async fn ask_anonymously(&self, call: &Call<'_>, content: &Content<'_>) -> Anonymous {
-        let upstreams = &self.driver.upstreams;
-        let answer = upstreams.head_anonymously(call).await;
-        let is_scoped = self.driver.scopes().covers(&format!("{}/{}", call.registry, call.repo));
+        let upstreams = &self.upstreams;
+        let answer = upstreams.probe().head_anonymously(call).await;
+        let is_scoped = self.scopes.covers(&format!("{}/{}", call.registry, call.repo));
         match (&answer, content.manifest) {
             // A tag that has moved is no refusal.
             (Anonymous::Granted(headers), Some(text))
                 if is_scoped && digest_of(headers).is_none_or(|digest| digest == content.digest) =>
             {
-                Box::pin(upstreams.get_anonymously(call, text.as_bytes())).await
+                Box::pin(upstreams.probe().get_anonymously(call, text.as_bytes())).await
             }
             _ => answer,
         }
     }
 
     async fn newest_record(&self, key: Digest) -> Option<Document> {
-        let (own, theirs) = tokio::join!(self.driver.document(key), self.driver.document_of_peers(key));
+        let (own, theirs) = tokio::join!(self.documents.get(key), self.documents.of_peers(key));
         theirs.into_iter().chain(own).max_by_key(|document| (document.head.fetched, document.head.is_refusal))
     }
 

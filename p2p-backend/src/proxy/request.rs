@@ -17,7 +17,7 @@ use nydus_scheduler::protocol::Urgency;
 use crate::origin::{is_repo, may_be_public};
 use crate::serve::prefetch::VERIFIES;
 use crate::settings::{ANY_REGISTRY, canonical};
-use crate::transfer::upstream::{HOPS, REGISTRY};
+use crate::upstream::{HOPS, REGISTRY};
 
 /// Requests bytes directly from the registry, after a verification failure.
 pub(crate) const NO_PEER: &str = "x-shoal-no-peer";

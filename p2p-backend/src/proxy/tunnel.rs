@@ -14,7 +14,7 @@ use super::Proxy;
 use super::failure::Failure;
 use super::request::{Refused, hops};
 use crate::origin::error::UpstreamError;
-use crate::transfer::upstream::HOPS;
+use crate::upstream::HOPS;
 
 impl Proxy {
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.
@@ -23,7 +23,7 @@ impl Proxy {
         // It counts as a connection and not as a request, so that idle tunnels give way to pulls.
         let connection = request.extensions().get::<Connection>().cloned().expect("CONNECT comes only from a listener");
         let url = Url::parse(&format!("https://{place}")).ok().filter(|_| !place.contains('@'));
-        let Some((http, url)) = url.and_then(|url| Some((self.driver.upstreams.client_at(&url)?, url))) else {
+        let Some((http, url)) = url.and_then(|url| Some((self.upstreams.links().client_at(&url)?, url))) else {
             return Err(Refused::Registry(place).into());
         };
         // The environment may name this mirror as the proxy; its own request then goes directly.
@@ -42,7 +42,7 @@ impl Proxy {
                 Err(error) => tracing::debug!(%error, "caller disconnected before the tunnel was ready"),
             }
         };
-        self.driver.spawn(async move {
+        self.tasks.spawn(async move {
             tokio::select! {
                 () = relay => {}
                 () = connection.expired() => tracing::debug!(place, "CONNECT tunnel timed out or displaced"),

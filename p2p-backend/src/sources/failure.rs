@@ -7,9 +7,10 @@ use axum::response::Response;
 use http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 
-use super::lookup::respond;
+use super::endpoint::respond;
 use crate::cache::document::Document;
 use crate::origin::error::UpstreamError;
+use crate::upstream::source::question::SourceError;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Failure {
@@ -47,6 +48,17 @@ pub(crate) enum Failure {
 impl From<UpstreamError> for Failure {
     fn from(error: UpstreamError) -> Self {
         Self::Upstream(error.into())
+    }
+}
+
+impl From<SourceError> for Failure {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::Route => Self::Route,
+            SourceError::Path => Self::Path,
+            SourceError::Upstream(error) => Self::Upstream(error),
+            SourceError::Answer(document) => Self::Answer(document),
+        }
     }
 }
 

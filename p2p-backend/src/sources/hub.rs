@@ -5,7 +5,6 @@
 mod api;
 mod file;
 mod listing;
-mod route;
 mod tree;
 
 use std::sync::Arc;
@@ -16,41 +15,39 @@ use http::header::{CONTENT_TYPE, LINK};
 use http::{HeaderName, Method};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::client::Outgoing;
+use super::endpoint::{Endpoint, respond};
 use super::failure::Failure;
-use super::lookup::{Question, respond};
 use super::request::Request;
-use super::source::Source;
 use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
-use route::Route;
+use crate::upstream::hub::route::Route;
+use crate::upstream::source::Source;
+use crate::upstream::source::client::Outgoing;
+use crate::upstream::source::question::{Outcome, Question, SourceError, successful};
 
-pub(super) use file::resolve;
 pub(super) use listing::{describe, list, split};
 
-pub(super) const COMMIT: &str = "x-repo-commit";
-const ERROR_CODE: &str = "x-error-code";
-const NO_ENTRY: &str = "EntryNotFound";
 /// Bytes of a request for `paths-info`.
 const MAX_FORM: usize = 4 << 20;
 /// The answer to `xet-read-token`, for a client that has a tree from the hub itself in its cache.
 const XET_HEADERS: [&str; 3] = ["x-xet-access-token", "x-xet-cas-url", "x-xet-token-expiration"];
 
 pub(super) async fn answer(
-    source: &Arc<Source>,
+    endpoint: &Endpoint,
     request: &Request,
     body: Body,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
+    let source = &endpoint.source;
     match Route::of(&request.path) {
         Route::PathsInfo if request.method == Method::POST => paths_info(source, request, body).await,
         _ if !request.is_read() => Err(Failure::Method),
-        Route::File(place) => file::answer(source, request, place, permit).await,
+        Route::File(place) => file::answer(endpoint, request, place, permit).await,
         Route::Revision { place, is_named } => api::revision(source, request, place, is_named).await,
         Route::Tree(place) => api::tree(source, request, place).await,
         Route::Refs => api::refs(source, request).await,
-        Route::PathsInfo | Route::Other => relay(source, request, permit).await,
+        Route::PathsInfo | Route::Other => relay(endpoint, request, permit).await,
     }
 }
 
@@ -60,16 +57,16 @@ async fn ask<D: Future<Output = Option<Document>>>(
     request: &Request,
     question: impl Fn(&Credential) -> Question,
     derived: impl Fn() -> D,
-) -> Result<Document, Failure> {
+) -> Outcome {
     let (own, anonymous) = (question(&request.credential).revalidated(request.revalidates), Credential::default());
     let is_known_private = async || source.own_copy(&own).await.is_some_and(|copy| !copy.head.is_refusal);
     if source.caller(&request.credential).is_some() && !is_known_private().await {
         match source.document_or(question(&anonymous).revalidated(request.revalidates), derived()).await {
             Ok(document) if !document.head.is_refusal && !tree::is_masked(&document) => return Ok(document),
             // An account has a rate limit of its own.
-            Ok(_) | Err(Failure::Answer(_)) => {}
+            Ok(_) | Err(SourceError::Answer(_)) => {}
             // Anonymous callers may get a login page.
-            Err(Failure::Upstream(error)) if matches!(*error, UpstreamError::Invalid { .. }) => {}
+            Err(SourceError::Upstream(error)) if matches!(*error, UpstreamError::Invalid { .. }) => {}
             Err(failure) => return Err(failure),
         }
     }
@@ -86,12 +83,6 @@ async fn copy(source: &Arc<Source>, name: &str, credential: &Credential) -> Opti
     source.copy(name, &Credential::default()).await
 }
 
-/// Notes that an answer is about a commit, and that a missing entry is an answer like any other.
-fn classify(document: &mut Document, is_commit: bool) {
-    document.head.is_immutable = is_commit;
-    document.head.is_refusal &= document.header(ERROR_CODE) != Some(NO_ENTRY);
-}
-
 /// Points a client at the next page: it would follow the hub's own link past the mirror, with its token, and cannot follow a relative one.
 fn link_next(answer: &mut Response, request: &Request, query: Option<&str>) {
     let link =
@@ -106,20 +97,21 @@ async fn paths_info(source: &Source, request: &Request, body: Body) -> Result<Re
     let outgoing =
         Outgoing { body: Some(body), ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };
     let received = source.client.receive(outgoing, &request.credential).await?;
-    let mut document = super::lookup::successful(received.document)?;
+    let mut document = successful(received.document)?;
     let mut entries = tree::Tree::default();
     entries.add(&document.body).map_err(|reason| source.client.invalid(reason))?;
     entries.write_into(&mut document);
     Ok(respond(&document))
 }
 
-async fn relay(source: &Source, request: &Request, permit: OwnedSemaphorePermit) -> Result<Response, Failure> {
+async fn relay(endpoint: &Endpoint, request: &Request, permit: OwnedSemaphorePermit) -> Result<Response, Failure> {
+    let source = &endpoint.source;
     // These routes would show the account itself.
     let credential = Credential { is_lent: false, ..request.credential.clone() };
-    let response = source.forward(request, source.url(&request.path, request.query.as_deref()), &credential).await?;
+    let response = endpoint.forward(request, source.url(&request.path, request.query.as_deref()), &credential).await?;
     let next = tree::next_query(response.headers());
     let xet = XET_HEADERS.map(|name| Some((HeaderName::from_static(name), response.headers().get(name)?.clone())));
-    let mut answer = source.relay(response, None, permit);
+    let mut answer = endpoint.relay(response, None, permit);
     answer.headers_mut().extend(xet.into_iter().flatten());
     link_next(&mut answer, request, next.as_deref());
     Ok(answer)

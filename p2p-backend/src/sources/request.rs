@@ -5,8 +5,8 @@ use http::request::Parts;
 use http::{HeaderMap, Method};
 
 use super::failure::Failure;
-use super::path;
 use crate::origin::Credential;
+use crate::upstream::source::path;
 
 #[derive(Debug)]
 pub(super) struct Request {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use nydus_registry::control::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
 
-use super::names::{Key, Name, Rank};
 use super::summary::Summary;
+use crate::names::{Key, MIN_SIZE, Name, Rank};
 
 const MAX_ITEMS: usize = 200;
 const MAX_TRANSFERS: usize = 500;
@@ -103,14 +103,14 @@ fn merge(all: &[Reported]) -> Vec<Name> {
     let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
     repositories.iter_mut().for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
     // What is left of most is a configuration, which is no layer.
-    names.extend(repositories.into_iter().filter(|name| name.size() >= super::names::MIN_SIZE));
+    names.extend(repositories.into_iter().filter(|name| name.size() >= MIN_SIZE));
     let mut rest = Name::default();
     (rest.text, rest.is_public) = (UNNAMED.into(), true);
     for (blob, bytes) in all.iter().flat_map(|one| &one.summary.held).filter(|(blob, _)| !named.contains(blob)) {
         let size = rest.blobs.entry(*blob).or_default();
         *size = (*size).max(*bytes);
     }
-    names.extend(Some(rest).filter(|rest| rest.size() >= super::names::MIN_SIZE));
+    names.extend(Some(rest).filter(|rest| rest.size() >= MIN_SIZE));
     names
 }
 

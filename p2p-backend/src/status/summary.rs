@@ -1,21 +1,19 @@
 //! What a node says of itself.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 use nydus_registry::control::status::Traffic;
 use serde::{Deserialize, Serialize};
 
-use super::names::{Key, MAX_BLOBS, MAX_NAMES, Name, key, shortened};
-use super::{RECENT, Status, host_name};
-use crate::cache::lock;
-use crate::counters::{Metrics, SourceLabel};
+use super::RECENT;
+use crate::counters::Metrics;
+use crate::names::{Key, MAX_BLOBS, MAX_NAMES, Name, shortened};
 
 /// Of an encoded one.
 pub(super) const MAX_BYTES: usize = 3 << 20;
 const MAX_PROBLEMS: usize = 8;
-const MAX_TRANSFERS: usize = 64;
+pub(super) const MAX_TRANSFERS: usize = 64;
 
 /// JSON, so that releases can add to it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -76,47 +74,5 @@ impl Symptoms {
             risen.filter(|risen| risen.elapsed() < RECENT).map(|_| (*text).to_owned())
         });
         recent.collect()
-    }
-}
-
-impl Status {
-    pub(super) async fn summary(self: &Arc<Self>) -> Summary {
-        let own = self.clone();
-        self.proxy.driver.blocking(move || own.sum_up()).await
-    }
-
-    /// Blocks: it visits every cached blob.
-    fn sum_up(&self) -> Summary {
-        let (driver, metrics) = (&self.proxy.driver, &self.proxy.driver.metrics);
-        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
-        let traffic = Traffic {
-            served: metrics.served.get(),
-            cache: bytes("cache"),
-            peers: bytes("peer"),
-            origin: bytes("registry") + bytes("mirror"),
-            sent: metrics.to_peers.get(),
-        };
-        let mut problems = driver.status().map(|diagnosis| diagnosis.problems).unwrap_or_default();
-        problems.extend(lock(&self.symptoms).observe(metrics));
-        problems.extend(driver.upstreams.problems());
-        let mut blobs = driver.store.list();
-        blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
-        let fetching =
-            driver.fetching().into_iter().take(MAX_TRANSFERS).map(|(digest, (is_prefetch, reads_origin))| Fetching {
-                blob: key(&[&digest.0]),
-                is_prefetch,
-                reads_origin,
-            });
-        self.proxy.settle_names();
-        Summary {
-            name: host_name(),
-            traffic,
-            stored: driver.store.cached(),
-            room: driver.store.room(),
-            problems,
-            names: driver.names.all(),
-            held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
-            fetching: fetching.collect(),
-        }
     }
 }

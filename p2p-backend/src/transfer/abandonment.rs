@@ -11,28 +11,14 @@ use tokio::time::{Instant, sleep};
 
 use super::Driver;
 use crate::origin::error::UpstreamError;
-
-/// Looks for a caller within that time.
-const CHECKS: u32 = 30;
+use crate::tasks::{CALLER_CHECKS, abandoned};
 
 impl Driver {
-    /// Waits until `is_awaited` has been false for too long.
-    pub(crate) async fn abandoned(&self, is_awaited: impl Fn() -> bool) {
-        let limit = self.upstreams.abandon_after;
-        let mut awaited = Instant::now();
-        while awaited.elapsed() < limit {
-            sleep(limit / CHECKS).await;
-            if is_awaited() {
-                awaited = Instant::now();
-            }
-        }
-    }
-
     /// Runs an authorization check that outlives its callers. It may read a whole body to learn the size.
     pub(crate) async fn check_in_background(self: Arc<Self>, object: Object, check: impl Future) {
         tokio::select! {
             _ = check => {}
-            () = self.abandoned(|| self.state().has_early_reader(object)) => self.upstreams.give_up(&object.0),
+            () = abandoned(self.upstreams.abandon_after, || self.state().has_early_reader(object)) => self.upstreams.give_up(&object.0),
         }
     }
 
@@ -41,7 +27,7 @@ impl Driver {
         let limit = self.upstreams.abandon_after;
         let mut unawaited_since = HashMap::new();
         loop {
-            sleep(limit / CHECKS).await;
+            sleep(limit / CALLER_CHECKS).await;
             let before = std::mem::take(&mut unawaited_since);
             let mut state = self.state();
             let awaited = state.inflight.awaited_blobs();

@@ -15,13 +15,13 @@ use tokio::sync::oneshot;
 use super::context::{ENDLESS, FetchContext};
 use super::peer_requests::Arrived;
 use super::readers::{Held, LocalReader};
-use super::upstream::Call;
 use super::{Driver, DriverState};
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
+use crate::upstream::Call;
 
 /// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);
@@ -178,7 +178,7 @@ impl Driver {
         let has_peers = self.state().scheduler.has_peers();
         let end = end.min(match has_peers {
             // Unproved pieces would be read from the registry by each node.
-            _ if start >= MAX_PIECES.into() || (self.wants_proof() && !context.verifies) => return (0..0, None),
+            _ if start >= MAX_PIECES.into() || (self.peers.wants_proof() && !context.verifies) => return (0..0, None),
             false => start + u64::from(MAX_READ_PIECES),
             // Peers refuse a request that reaches beyond the end.
             true if end > MAX_PIECES.into() => start + 1,
@@ -216,13 +216,13 @@ impl Driver {
         let size = cached.filter(|_| !self.state().scheduler.size_is_claimed(&object));
         let takes_all = self.state().scheduler.takes_unranged(object);
         let call = Call { size, takes_all, authorizes: true, ..context.call() };
-        let mut probed = self.upstreams.probe(&call, context.no_peer).await;
+        let mut probed = self.upstreams.probe().size(&call, context.no_peer).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
             if asks_peers && let Some(size) = self.size_from_peers(object).await {
                 self.feed(Event::Checked { access, verdict: Verdict::Granted });
                 return Ok(size);
             }
-            probed = self.upstreams.probe(&Call { takes_all: true, ..call }, context.no_peer).await;
+            probed = self.upstreams.probe().size(&Call { takes_all: true, ..call }, context.no_peer).await;
         }
         let probed = probed.and_then(|size| supported(size, context.registry()));
         let probed = probed.and_then(|size| self.agreed_size(object, size, context.registry())).map_err(Arc::new);
@@ -245,7 +245,7 @@ impl Driver {
     async fn size_from_peers(&self, object: Object) -> Option<u64> {
         let end = Instant::now() + self.upstreams.whole_blob();
         self.feed(Event::SizeUnknown { object });
-        while !self.wants_proof() && Instant::now() < end {
+        while !self.peers.wants_proof() && Instant::now() < end {
             {
                 let state = self.state();
                 let size = state.scheduler.undoubted_size(&object);

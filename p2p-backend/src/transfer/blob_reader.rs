@@ -82,7 +82,7 @@ impl BlobReader {
         let held: BTreeMap<u64, PieceSubscription> =
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
-        let needs_proof = driver.wants_proof() && !context.verifies;
+        let needs_proof = driver.peers.wants_proof() && !context.verifies;
         let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !direct;
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
@@ -222,7 +222,7 @@ impl BlobReader {
                 (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
             }
         };
-        let by = self.driver.upstreams.name(Upstream::Registry, self.context.registry());
+        let by = self.driver.upstreams.links().name(Upstream::Registry, self.context.registry());
         let reason = match rejection {
             None => return Ok(true),
             Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",

@@ -5,9 +5,9 @@ use nydus_rafs::Digest;
 use nydus_scheduler::Access;
 use nydus_scheduler::protocol::Urgency;
 
-use super::upstream::Call;
 use crate::origin::{Credential, Origin, split_hash};
 use crate::scope;
+use crate::upstream::Call;
 
 /// The end of an open-ended range of a blob of unknown size.
 pub(crate) const ENDLESS: u64 = u64::MAX / 2;

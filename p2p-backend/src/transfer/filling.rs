@@ -46,7 +46,7 @@ impl Driver {
         }
         let (own, pin) = (self.clone(), pin.clone());
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() });
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             if let Ok(_turn) = own.fills.turns.acquire().await {
                 let has_room = || !own.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
                 if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room).await {

@@ -5,16 +5,17 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::task::AbortHandle;
-
-use super::inflight::Draft;
-use super::{Driver, DriverState, view};
-use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{End, Event, OutgoingId};
 use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, Sum, Summary};
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
+use tokio::task::AbortHandle;
+
+use super::inflight::Draft;
+use super::{Driver, DriverState};
+use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
+use crate::peers::find;
 
 /// Download progress is reported to the scheduler after this many bytes.
 const STEP: usize = 64 << 10;
@@ -91,7 +92,7 @@ impl Driver {
         to: Peer,
         request: PieceRequest,
     ) {
-        let member = self.node().and_then(|node| view::find(&node.table(), &to));
+        let member = self.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
             state.events.push_back(Event::Ended { outgoing, end: End::Refused });
             return;
@@ -106,11 +107,11 @@ impl Driver {
             size_at_peer: None,
             coming: None,
         };
-        let task = self.spawn(async move {
+        let task = self.tasks.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
-            let Some(node) = own.node() else { return };
+            let Some(node) = own.peers.node() else { return };
             let end = match node.request_with(&member, request.encode().into(), &|| own.connecting(outgoing)).await {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
@@ -139,8 +140,8 @@ impl Driver {
     }
 
     pub(super) async fn report(self: Arc<Self>, to: Peer, report: Report) {
-        let Some(node) = self.node() else { return };
-        let Some(member) = view::find(&node.table(), &to) else { return };
+        let Some(node) = self.peers.node() else { return };
+        let Some(member) = find(&node.table(), &to) else { return };
         match tokio::time::timeout(REPORT_TIMEOUT, node.report(&member, report.encode().into())).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%to, %error, "report failed"),
@@ -149,7 +150,7 @@ impl Driver {
     }
 
     pub(super) fn gossip(&self, summary: &Summary) {
-        let Some(node) = self.node() else { return };
+        let Some(node) = self.peers.node() else { return };
         self.save_tombstones(&summary.forgotten);
         node.gossip(self.tombstones.audience(&summary.forgotten), summary.encode().into());
     }
@@ -197,7 +198,7 @@ impl Receiver {
     /// Registers the peers that the next message refers to.
     async fn meet(&mut self, list: &[u8]) {
         self.arrive(None);
-        let Some(node) = self.driver.node() else { return };
+        let Some(node) = self.driver.peers.node() else { return };
         for peer in node.introduce(list).await {
             self.driver.feed(Event::Introduced { outgoing: self.outgoing, peer });
         }

@@ -40,8 +40,9 @@ impl ReadAhead {
     pub(super) fn new(driver: &Arc<Driver>, pin: &Pin, context: &FetchContext, end: u64) -> Self {
         // A caller with an open-ended range hangs up when it has enough.
         let reads_all = context.whole || end < pin.size();
-        let takes_peers = !context.no_peer && context.hops.is_empty() && (context.verifies || !driver.wants_proof());
-        let is_on = reads_all && takes_peers && driver.node().is_some();
+        let takes_peers =
+            !context.no_peer && context.hops.is_empty() && (context.verifies || !driver.peers.wants_proof());
+        let is_on = reads_all && takes_peers && driver.peers.node().is_some();
         let distance = if is_on { DISTANCE.min(driver.store.room() / PIECE / 4) } else { 0 };
         let end = match end {
             _ if !is_on => 0,

@@ -24,7 +24,7 @@ use crate::origin::error::UpstreamError;
 pub(crate) type Held = Vec<(u64, PieceSubscription)>;
 
 #[derive(Debug)]
-pub(super) struct LocalReader {
+pub(crate) struct LocalReader {
     pub(super) context: Arc<FetchContext>,
     pub(super) pieces: Range<u32>,
     pub(super) group: Arc<FetchGroup>,
@@ -202,7 +202,7 @@ impl Driver {
     /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
     pub(super) fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
         let own = self.clone();
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
                 piece.group.left.notified().await;
             }
@@ -220,8 +220,8 @@ impl Driver {
 
     /// Whether a download on this node could be waiting for a mirror that a request came through.
     pub(super) fn may_deadlock(&self, context: &FetchContext) -> bool {
-        (!context.hops.is_empty() && self.upstreams.has_mirrors())
-            || (context.is_relayed_by_cluster() && self.identity.is_some())
+        (!context.hops.is_empty() && self.upstreams.links().has_mirrors())
+            || (context.is_relayed_by_cluster() & self.peers.identity().is_some())
     }
 
     /// Such a request joins only a download that reads the registry.

@@ -20,7 +20,6 @@ use super::context::FetchContext;
 use super::filling::Fill;
 use super::inflight::{Entry, Owner};
 use super::storing::READERS_FIRST;
-use super::upstream::{Answer, Call};
 use super::{Driver, DriverState};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
@@ -28,6 +27,7 @@ use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
+use crate::upstream::{Answer, Call};
 
 /// Progress is reported to the scheduler after this many bytes.
 const STEP: u64 = 64 << 10;
@@ -80,8 +80,8 @@ impl Driver {
         let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
         let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
         let is_reachable = request.upstream == Upstream::Registry
-            || has_mirrors && self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
-        let is_permitted = self.scopes().permits(&access.origin, access.object);
+            || has_mirrors && self.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
+        let is_permitted = self.scopes.permits(&access.origin, access.object);
         let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
             return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
         };
@@ -105,7 +105,7 @@ impl Driver {
         let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
         let transfer =
             Transfer { driver: self.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
-        state.reads.insert(id, Read { task: self.spawn(transfer.run(first)), request, answered });
+        state.reads.insert(id, Read { task: self.tasks.spawn(transfer.run(first)), request, answered });
     }
 }
 
@@ -202,7 +202,7 @@ impl Transfer {
         };
         let stated = stated.map(|size| supported(size, call.registry)).transpose()?;
         let is_trusted =
-            upstream == Upstream::Registry || driver.upstreams.mirrors(true).any(|mirror| mirror == upstream);
+            upstream == Upstream::Registry || driver.upstreams.links().mirrors(true).any(|mirror| mirror == upstream);
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });
         }
@@ -234,14 +234,14 @@ impl Transfer {
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
         let (driver, pin) = (self.driver.clone(), pin.clone());
         // Its readers see their own failures.
-        self.driver.spawn(async move {
+        self.driver.tasks.spawn(async move {
             drop(driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
         });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {
         UpstreamError::Invalid {
-            by: self.driver.upstreams.name(self.request.upstream, self.context.registry()).into(),
+            by: self.driver.upstreams.links().name(self.request.upstream, self.context.registry()).into(),
             reason,
         }
     }
@@ -353,7 +353,7 @@ impl Transfer {
     /// Yields to the readers: hashing and signing a piece take longer than delivering its last bytes.
     async fn let_readers_go_first(&self, came_at_once: bool) {
         // A caller that slept until now wakes up on this processor, which the kernel expects to be free in a moment.
-        if came_at_once && !self.driver.wants_proof() && self.driver.state().uploads.is_empty() {
+        if came_at_once && !self.driver.peers.wants_proof() && self.driver.state().uploads.is_empty() {
             tokio::time::sleep(READERS_FIRST).await;
         } else {
             tokio::task::yield_now().await;

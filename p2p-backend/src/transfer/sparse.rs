@@ -45,7 +45,7 @@ pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: R
 impl Driver {
     /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
     pub(crate) fn reads_ranges(&self) -> bool {
-        self.upstreams.mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
+        self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
     }
 
     /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
@@ -58,7 +58,7 @@ impl Driver {
         let part = urgent_part(context, wanted, extent.clone());
         // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
         let is_demand = context.urgency == Urgency::Demand;
-        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.wants_proof());
+        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.peers.wants_proof());
         (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
     }
 }

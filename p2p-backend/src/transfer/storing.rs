@@ -25,14 +25,14 @@ pub(super) const READERS_FIRST: Duration = Duration::from_millis(4);
 
 impl Driver {
     pub(super) fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
-        if let Some(identity) = &self.identity {
+        if let Some(identity) = self.peers.identity() {
             self.attestations.note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
         }
     }
 
     /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.
     pub(super) fn advertise(&self, pin: &Pin) {
-        if let Some(event) = self.identity.as_ref().and_then(|identity| self.attestations.restore(pin, identity)) {
+        if let Some(event) = self.peers.identity().and_then(|identity| self.attestations.restore(pin, identity)) {
             self.feed(event);
         }
     }
@@ -114,7 +114,7 @@ impl Driver {
         // nydusd verifies every chunk, and a caller that hashes all of it does the work of this check.
         let is_only_for_nydusd = pin.has_daemon() && !pin.is_relied_on.load(Ordering::SeqCst);
         let can_wait = is_only_for_nydusd || pin.hashers.load(Ordering::SeqCst) > 0;
-        if !(can_wait && pin.is_large() && !self.wants_proof()) {
+        if !(can_wait && pin.is_large() && !self.peers.wants_proof()) {
             self.verify_soon(pin);
         }
     }
@@ -127,11 +127,11 @@ impl Driver {
     }
 
     /// Returns false after a mismatch. Blocks.
-    pub(super) fn verify_now(&self, pin: &Pin) -> bool {
+    pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
         let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.stated()), pin.size());
         // An interrupted check is repeated when the blob is next read.
-        match pin.prove_until(|| self.stop.is_cancelled()) {
+        match pin.prove_until(|| self.tasks.is_stopping()) {
             Verdict::NotNow => {}
             Verdict::Proved(sources) => {
                 self.advertise(pin);
@@ -156,7 +156,7 @@ impl Driver {
                 let name = |(source, bytes): &(PieceSource, u64)| match source {
                     PieceSource::Registry => format!("the registry: {bytes}"),
                     PieceSource::Mirror(index) => {
-                        format!("{}: {bytes}", self.upstreams.name(Upstream::Mirror(*index), ""))
+                        format!("{}: {bytes}", self.upstreams.links().name(Upstream::Mirror(*index), ""))
                     }
                     PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
                     PieceSource::Earlier => format!("an earlier run: {bytes}"),

@@ -100,11 +100,11 @@ impl Driver {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
         self.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
-        let (reachable, members) = self.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
+        let (reachable, members) = self.peers.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
         Delivery { reachable: reachable as u64, members: members as u64 }
     }
 
-    pub(super) fn is_forgotten(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_forgotten(&self, digest: &Digest) -> bool {
         self.tombstones.active().contains(digest)
     }
 
@@ -126,9 +126,9 @@ impl Driver {
             return;
         }
         let own = self.clone();
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             let store = own.store.clone();
-            let mut names = own.blocking(move || store.copies(&digest)).await;
+            let mut names = own.tasks.blocking(move || store.copies(&digest)).await;
             names.push(digest);
             while names.iter().any(|name| own.store.has(name)) {
                 names.iter().for_each(|name| own.store.unlink(name));

@@ -1,7 +1,6 @@
 //! With `trust = "proof"`: which pieces readers that do not verify may have.
 
 use nydus_rafs::Digest;
-use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::Pieces;
 
 use super::{Driver, DriverState};
@@ -9,12 +8,8 @@ use crate::cache::narrow;
 use crate::cache::store::Pin;
 
 impl Driver {
-    pub(super) fn wants_proof(&self) -> bool {
-        self.trust == Trust::Proof
-    }
-
     pub(super) fn note_proof(&self, state: &mut DriverState, digest: Digest, pieces: &Pieces) {
-        if self.wants_proof() {
+        if self.peers.wants_proof() {
             state.proved.entry(digest).or_default().extend(pieces);
             self.proofs_changed.notify_waiters();
         }

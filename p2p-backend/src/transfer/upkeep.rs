@@ -2,62 +2,18 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use nydus_rafs::Digest;
 use nydus_registry::control::Verified;
 use nydus_scheduler::{Event, Object};
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
 
 use super::Driver;
 use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
-use crate::cache::store::{Condition, Loss};
-
-const INTERVAL: Duration = Duration::from_secs(1);
+use crate::cache::store::Loss;
 
 impl Driver {
-    pub(super) async fn tend_store(self: Arc<Self>) {
-        let mut interval = tokio::time::interval(INTERVAL);
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut condition = if self.store.is_locked() { Condition::Intact } else { Condition::Unusable };
-        loop {
-            interval.tick().await;
-            let own = self.clone();
-            condition = self.tasks.spawn_blocking(move || own.tend_once(condition)).await.unwrap_or(condition);
-            if condition == Condition::Forbidden {
-                self.lost_data_dir.notify_one();
-            }
-        }
-    }
-
-    /// A task of its own, because it may wait for nydusd.
-    pub(super) async fn follow_daemons(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let own = self.clone();
-            // It fails only when the runtime shuts down.
-            drop(self.tasks.spawn_blocking(move || own.store.follow_daemons()).await);
-        }
-    }
-
-    fn tend_once(&self, before: Condition) -> Condition {
-        let condition = self.store.tend(before);
-        self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
-        if condition == Condition::Restored {
-            self.documents.load();
-        }
-        self.documents.trim();
-        if let Some(identity) = self.identity.as_ref().filter(|_| condition == Condition::Restored) {
-            if let Err(error) = identity.save_again() {
-                tracing::warn!(%error, "could not save the node identity; the next start makes a new one");
-            }
-            self.tombstones.write(SystemTime::now());
-        }
-        condition
-    }
-
     /// Withdraws lost pieces from the cluster. A peer that asks meanwhile is told that they are gone.
     pub(super) async fn report_losses(self: Arc<Self>, mut losses: mpsc::UnboundedReceiver<Loss>) {
         while let Some(Loss { digest, pieces }) = losses.recv().await {
@@ -96,7 +52,7 @@ impl Driver {
     /// Advertises the retained and the most recently read small blobs; the others wake when a peer asks. Blocks.
     pub(super) fn advertise_recent(&self) {
         let (retained, recent) = (self.store.retained(), self.store.recent_asleep());
-        for digest in retained.keys().chain(&recent).take_while(|_| !self.stop.is_cancelled()) {
+        for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
             self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
         }
     }
@@ -112,6 +68,6 @@ impl Driver {
             }
             Some((digest.to_string(), result))
         };
-        blobs.iter().take_while(|_| !self.stop.is_cancelled()).filter_map(verify).collect()
+        blobs.iter().take_while(|_| !self.tasks.is_stopping()).filter_map(verify).collect()
     }
 }

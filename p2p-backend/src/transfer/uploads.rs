@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use nydus_scheduler::port::IncomingId;
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
+use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Event, Object, Peer};
 use tokio::sync::mpsc;
 
@@ -15,8 +14,7 @@ use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
-use crate::cluster::{BrokenOff, DocumentRequest, Parts, PeerHandler, Record};
-use nydus_scheduler::wire::Message as _;
+use crate::cluster::{BrokenOff, Parts, PeerHandler, Record};
 
 /// A peer that accepts no byte for this long counts as disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +44,7 @@ impl PeerHandler for Driver {
         let own = self.me.upgrade().ok_or("this node is stopping")?;
         let ((writer, queued), (connection, parts)) = (mpsc::unbounded_channel(), mpsc::channel(BUFFERED));
         tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "piece request received");
-        if !self.scopes().permits(&request.origin, request.object) {
+        if !self.scopes.permits(&request.origin, request.object) {
             tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
             let denied = Record::Message(Frame::Denied { mask: request.mask }.encode().into());
             return connection.try_send(Ok(denied.encode())).map(|()| parts).map_err(|error| error.to_string());
@@ -59,7 +57,7 @@ impl PeerHandler for Driver {
         let mut requested = Some(Event::Requested { from, incoming, request });
         self.feed_all(&mut state, requested.take_if(|_| !self.store.is_asleep(&digest)));
         drop(state);
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             if let Some(requested) = requested {
                 own.wake(digest).await;
                 own.feed(requested);
@@ -78,16 +76,6 @@ impl PeerHandler for Driver {
         Report::decode(report)
             .map(|report| self.feed(Event::Reported { from, report }))
             .map_err(|error| error.to_string())
-    }
-
-    fn asked_about_document(
-        &self,
-        from: Peer,
-        request: DocumentRequest,
-        body: Bytes,
-    ) -> BoxFuture<'static, Option<Bytes>> {
-        let own = self.me.upgrade();
-        async move { own?.answer_about_document(from, request, body).await }.boxed()
     }
 
     fn gossiped(&self, from: Peer, summary: &[u8]) {
@@ -119,7 +107,8 @@ impl Driver {
     /// The addresses of recent members go before the frame that names them.
     pub(super) fn answer(&self, state: &DriverState, id: IncomingId, frame: &Frame) {
         let recent = state.scheduler.new_in(frame);
-        if let Some(list) = self.node().filter(|_| !recent.is_empty()).and_then(|node| node.introduction(&recent)) {
+        if let Some(list) = self.peers.node().filter(|_| !recent.is_empty()).and_then(|node| node.introduction(&recent))
+        {
             state.queue(id, ResponsePart::Record(Record::Introduction(list)));
         }
         state.queue(id, ResponsePart::Record(Record::Message(frame.encode().into())));

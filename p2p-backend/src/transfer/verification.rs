@@ -86,7 +86,7 @@ impl Hasher {
 impl Drop for Hasher {
     fn drop(&mut self) {
         self.pin.hashers.fetch_sub(1, Ordering::SeqCst);
-        if !self.driver.stop.is_cancelled() {
+        if !self.driver.tasks.is_stopping() {
             self.driver.verify_soon(&self.pin);
         }
     }
@@ -101,10 +101,10 @@ impl Driver {
             Entry::Vacant(entry) => _ = entry.insert(done.clone()),
         }
         // A stop does not cancel it, or the next start would serve the same bytes.
-        self.tasks.spawn(async move {
+        self.tasks.spawn_to_end(async move {
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
-                    own.stop.run_until_cancelled(being_stored.finished()).await;
+                    own.tasks.unless_stopped(being_stored.finished()).await;
                 }
             }
             let (driver, digest) = (own.clone(), pin.digest());

@@ -4,21 +4,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_scheduler::port::Event;
+use nydus_scheduler::{Peer, Time, View, Zone};
 use tokio::sync::watch;
 
 use super::Driver;
-use crate::cache::lock;
 use crate::cluster::Table;
 use crate::cluster::member::{Member, Standing};
-use nydus_scheduler::port::Event;
-use nydus_scheduler::{Peer, Time, View, Zone};
+use crate::peers::find;
 
 /// Changes within this interval are coalesced.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
-
-pub(super) fn find(table: &Table, peer: &Peer) -> Option<Member> {
-    table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
-}
 
 /// Returns the number that all nodes give to a zone.
 fn zone(name: &str) -> Zone {
@@ -53,9 +49,9 @@ impl Driver {
                 nydus_scheduler::Member { peer: member.peer(), zone: zone(&member.zone), since, home }
             };
             view = Arc::new(view.next(members.iter().map(member).collect(), now));
-            *lock(&self.view) = view.clone();
+            self.peers.set_view(view.clone());
             let settles = view.settles(now);
-            if let Some(node) = self.node() {
+            if let Some(node) = self.peers.node() {
                 node.forget(&members);
                 let me = node.identity().peer();
                 log_changes("peer joined", &members, &before, me);

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::cache::lock;
 use crate::collections::preheat::Shown;
 use crate::collections::{Caller, Collections, Error, Progress};
-use crate::sources::Listener;
+use crate::origin::Listener;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -11,18 +11,20 @@ use bytes::Bytes;
 use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use nydus_registry::control::plain::{Claim, StoredBlob};
+use nydus_registry::control::plain::Claim;
 
 use super::collections::{Own, Reply, parse};
 use crate::collections::{Collections, Error};
+use crate::plain::content_store::ContentStore;
+use crate::services::Services;
 
-pub(super) fn routes(collections: Arc<Collections>) -> Router {
+pub(super) fn routes(services: &Services, collections: Arc<Collections>) -> Router {
     Router::new()
         .route("/indexes/find", post(find))
         .route("/indexes/content/{start}/{end}", get(content))
         .route("/indexes/{layer}/{diff_id}/{sha256}/{size}", put(publish))
         .route("/indexes/refute", post(refute))
-        .route("/store/blobs", post(share_blob))
+        .route("/store/blobs", post(share_blob).with_state(ContentStore::new(services)))
         .route("/store/images", post(share_image))
         .with_state(collections)
 }
@@ -53,9 +55,8 @@ async fn refute(State(own): Own, body: Bytes) -> Reply {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn share_blob(State(own): Own, body: Bytes) -> Reply {
-    let (driver, blob): (_, StoredBlob) = (own.proxy().driver.clone(), parse(&body)?);
-    let needs_sums = driver.clone().blocking(move || driver.adopt(&blob)).await;
+async fn share_blob(State(store): State<Arc<ContentStore>>, body: Bytes) -> Reply {
+    let needs_sums = store.adopt(parse(&body)?).await;
     Ok(Json(needs_sums.map_err(|error| Error::Invalid(error.to_string()))?).into_response())
 }
 

@@ -7,23 +7,23 @@ use http::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::route::{Place, is_commit};
-use super::tree::{self, Tree};
-use super::{COMMIT, ERROR_CODE, NO_ENTRY, ask, classify, copy, link_next};
+use super::tree::Tree;
+use super::{ask, copy, link_next, tree};
 use crate::cache::document::{Document, Head, MAX_BODY};
 use crate::origin::Credential;
-use crate::sources::client::Outgoing;
+use crate::sources::endpoint::respond;
 use crate::sources::failure::Failure;
-use crate::sources::lookup::{Question, respond};
 use crate::sources::request::Request;
-use crate::sources::source::Source;
+use crate::upstream::hub::route::{Place, is_commit};
+use crate::upstream::hub::{COMMIT, ERROR_CODE, NO_ENTRY, WHOLE, classify, name, route, whole_tree_name};
+use crate::upstream::source::Source;
+use crate::upstream::source::client::Outgoing;
+use crate::upstream::source::question::{Outcome, Question};
 
 /// Pages are joined, because llama.cpp reads only the first, until there are so many entries or pages.
 const JOINED: (usize, usize) = (10_000, 50);
 /// Entries in one page of the hub.
 const PAGE: usize = 1000;
-/// The query of a whole tree.
-pub(super) const WHOLE: &str = "recursive=true&expand=false";
 const SHALLOW: &str = "recursive=false&expand=false";
 /// The header of a revision whose tree has about one page.
 const SMALL: &str = "small";
@@ -32,14 +32,6 @@ const SMALL: &str = "small";
 struct Revision {
     sha: Option<String>,
     siblings: Option<Vec<IgnoredAny>>,
-}
-
-fn name(path: &str, query: Option<&str>) -> String {
-    format!("{path}?{}", query.unwrap_or_default())
-}
-
-pub(super) fn whole_tree_name(root: Place<'_>) -> String {
-    name(&root.api("tree"), Some(WHOLE))
 }
 
 /// Returns the question about the request's own URL.
@@ -56,7 +48,7 @@ fn about_request(
         if document.status().is_success() {
             let malformed = |error| own.client.invalid(format!("its answer is not the JSON of a hub: {error}"));
             let Revision { sha, siblings } = serde_json::from_slice(&document.body).map_err(malformed)?;
-            document.set_header(COMMIT, sha.filter(|sha| super::route::is_commit(sha)));
+            document.set_header(COMMIT, sha.filter(|sha| route::is_commit(sha)));
             document.set_header(SMALL, siblings.filter(|all| all.len() < PAGE).map(|_| String::new()));
         }
         classify(&mut document, is_commit);
@@ -70,11 +62,7 @@ pub(super) async fn refs(source: &Arc<Source>, request: &Request) -> Result<Resp
     Ok(respond(&ask(source, request, question, || async { None }).await?))
 }
 
-pub(super) async fn revision_of(
-    source: &Arc<Source>,
-    request: &Request,
-    place: Place<'_>,
-) -> Result<Document, Failure> {
+pub(super) async fn revision_of(source: &Arc<Source>, request: &Request, place: Place<'_>) -> Outcome {
     let own_name = name(&place.api("revision"), request.query.as_deref());
     let question = |credential: &Credential| {
         about_request(source, request, own_name.clone(), is_commit(place.revision), credential)
@@ -98,11 +86,8 @@ pub(super) async fn revision(
     // A download of all files follows. Not every client asks for the tree, but the next one may during an outage.
     if let (true, Some(commit), Some(_)) = (is_named, document.header(COMMIT), document.header(SMALL)) {
         let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
-        let (own, question) = (source.clone(), about_tree(source, place.root_at(commit), WHOLE, &credential));
-        // This task would count as a caller for ever; the request outlives it.
-        source
-            .driver
-            .spawn(async move { drop(tokio::time::timeout(own.timeouts.headers, own.document(question)).await) });
+        let question = about_tree(source, place.root_at(commit), WHOLE, &credential);
+        source.look_up_later(question);
     }
     Ok(respond(&document))
 }

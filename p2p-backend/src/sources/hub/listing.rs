@@ -2,27 +2,29 @@
 
 use std::sync::Arc;
 
-use super::api::{WHOLE, about_tree, revision_of};
-use super::file::object_of;
-use super::route::{Place, Route};
-use super::{COMMIT, ask, tree};
+use nydus_registry::control::collections::MAX_FILES;
+
+use super::api::{about_tree, revision_of};
+use super::{ask, tree};
 use crate::cache::document::Document;
 use crate::origin::Credential;
+use crate::sources::catalog::Listed;
+use crate::sources::endpoint::Endpoint;
 use crate::sources::failure::Failure;
-use crate::sources::listing::Listed;
-use crate::sources::lookup::successful;
-use crate::sources::path;
 use crate::sources::request::Request;
-use crate::sources::source::Source;
-use nydus_registry::control::collections::MAX_FILES;
+use crate::upstream::hub::route::{Place, Route};
+use crate::upstream::hub::{COMMIT, WHOLE, object_of};
+use crate::upstream::source::question::successful;
+use crate::upstream::source::{Source, path};
 
 /// Returns the commit of a revision of `[datasets/]ORG/NAME`, and its files. That grants none of them.
 pub(in crate::sources) async fn list(
-    source: &Arc<Source>,
+    endpoint: &Endpoint,
     repository: &str,
     revision: &str,
     credential: &Credential,
 ) -> Result<(String, Vec<Listed>), Failure> {
+    let source = &endpoint.source;
     let any = format!("{}/resolve/{}/-", path::of_plain(repository), path::encode(revision.as_bytes()));
     let any = path::canonical(&any).ok_or(Failure::Path)?;
     let Route::File(place) = Route::of(&any) else { return Err(Failure::Route) };
@@ -47,9 +49,10 @@ pub(in crate::sources) async fn list(
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
-            None => {
-                source.admit(&locator, credential, false).await.map(|(context, size)| (context.access.object, size))?
-            }
+            None => endpoint
+                .admit(&locator, credential, false)
+                .await
+                .map(|(context, size)| (context.access.object, size))?,
         };
         files.push(Listed { path, size, object, locator });
     }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::cache::document::Document;
-use crate::sources::path;
+use crate::upstream::source::path;
 
 /// The header of a document with the query of its next page.
 pub(super) const NEXT: &str = "next";

@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::document::{Document, seconds_since_1970};
 use crate::cache::lock;
+use crate::documents::Documents;
 use crate::origin::split_hash;
 use crate::scope::Scopes;
-use crate::transfer::Driver;
 
-pub(super) const MAX_NAMES: usize = 1024;
+pub(crate) const MAX_NAMES: usize = 1024;
 /// In all names together.
-pub(super) const MAX_BLOBS: usize = 24_576;
+pub(crate) const MAX_BLOBS: usize = 24_576;
 /// Characters of a name.
-pub(super) const MAX_TEXT: usize = 200;
+pub(crate) const MAX_TEXT: usize = 200;
 /// A name of so many bytes outlasts smaller ones by so many seconds.
 const LARGE: (u64, u64) = (64 << 20, 86_400);
 /// For so many seconds after a use, a repository may turn out to be public.
@@ -44,15 +44,15 @@ pub(crate) fn key(parts: &[&[u8]]) -> Key {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Name {
-    pub(super) key: Key,
-    pub(super) text: String,
-    pub(super) rank: Rank,
+pub(crate) struct Name {
+    pub(crate) key: Key,
+    pub(crate) text: String,
+    pub(crate) rank: Rank,
     /// A mark that is stored or sent as `is_public` may rest on a redirect, and is not read.
     #[serde(rename = "is_open")]
-    pub(super) is_public: bool,
+    pub(crate) is_public: bool,
     /// With their sizes.
-    pub(super) blobs: BTreeMap<Key, u64>,
+    pub(crate) blobs: BTreeMap<Key, u64>,
     /// Seconds since 1970.
     used: u64,
     /// If it may be made without a credential, the name is public.
@@ -64,7 +64,7 @@ pub(super) struct Name {
 
 /// How well a text names its blobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Rank {
+pub(crate) enum Rank {
     /// It stands only for the blobs that have no other name.
     #[default]
     Repository,
@@ -105,7 +105,7 @@ impl Descriptor {
 }
 
 /// Shortens a text in its middle: the ends of a URL say most.
-pub(super) fn shortened(text: &str) -> String {
+pub(crate) fn shortened(text: &str) -> String {
     match text.chars().count().checked_sub(MAX_TEXT) {
         None | Some(0) => text.to_owned(),
         Some(excess) => {
@@ -116,7 +116,7 @@ pub(super) fn shortened(text: &str) -> String {
 }
 
 impl Name {
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.blobs.values().fold(0, |sum, size| sum.saturating_add(*size))
     }
 }
@@ -218,31 +218,29 @@ impl Names {
         table.names.values().filter(|name| selects(&name.text)).flat_map(|name| name.blobs.keys().copied()).collect()
     }
 
-    pub(super) fn all(&self) -> Vec<Name> {
+    pub(crate) fn all(&self) -> Vec<Name> {
         lock(&self.0).names.values().cloned().collect()
     }
-}
 
-fn document_key() -> Digest {
-    Digest(blake3::derive_key("shoal documents: the names of blobs, version 1", &[]))
-}
-
-impl Driver {
-    pub(crate) async fn load_names(self: &Arc<Self>) {
-        let saved = self.document(document_key()).await.unwrap_or_default();
-        let (names, mut table): (Vec<Name>, _) =
-            (serde_json::from_slice(&saved.body).unwrap_or_default(), lock(&self.names.0));
+    pub(crate) async fn load(&self, documents: &Arc<Documents>) {
+        let saved = documents.get(document_key()).await.unwrap_or_default();
+        let names: Vec<Name> = serde_json::from_slice(&saved.body).unwrap_or_default();
+        let mut table = lock(&self.0);
         table.names = names.into_iter().map(|name| (name.key, name)).collect();
         table.blobs = table.names.values().map(|name| name.blobs.len()).sum();
     }
 
     /// Keeps them as a private document, if they have changed.
-    pub(crate) async fn save_names(self: &Arc<Self>) {
-        if std::mem::take(&mut lock(&self.names.0).is_changed) {
-            let body = serde_json::to_vec(&self.names.all()).expect("strings and numbers can be encoded").into();
-            self.keep_document(document_key(), &Document { body, ..Document::default() }, None).await;
+    pub(crate) async fn save(&self, documents: &Arc<Documents>) {
+        if std::mem::take(&mut lock(&self.0).is_changed) {
+            let body = serde_json::to_vec(&self.all()).expect("strings and numbers can be encoded").into();
+            documents.keep(document_key(), &Document { body, ..Document::default() }, None).await;
         }
     }
+}
+
+fn document_key() -> Digest {
+    Digest(blake3::derive_key("shoal documents: the names of blobs, version 1", &[]))
 }
 
 #[cfg(test)]

@@ -2,18 +2,18 @@
 
 /// A path in a revision of a repository. All parts are canonical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place<'a> {
+pub(crate) struct Place<'a> {
     /// `models`, `datasets` or `spaces`.
-    pub(super) kind: &'a str,
+    pub(crate) kind: &'a str,
     /// One or two segments.
-    pub(super) repo: &'a str,
+    pub(crate) repo: &'a str,
     /// One segment.
-    pub(super) revision: &'a str,
-    pub(super) path: &'a str,
+    pub(crate) revision: &'a str,
+    pub(crate) path: &'a str,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Route<'a> {
+pub(crate) enum Route<'a> {
     File(Place<'a>),
     /// Without a name it is `main`.
     Revision {
@@ -44,7 +44,7 @@ fn split<'a>(kind: &'a str, text: &'a str, verbs: &[&str]) -> Option<(&'a str, P
 
 impl<'a> Route<'a> {
     /// Reads a canonical path.
-    pub(super) fn of(path: &'a str) -> Self {
+    pub(crate) fn of(path: &'a str) -> Self {
         let Some(api) = path.strip_prefix("api/") else {
             let (kind, rest) =
                 path.split_once('/').filter(|(kind, _)| OTHER_KINDS.contains(kind)).unwrap_or((MODELS, path));
@@ -71,26 +71,26 @@ impl<'a> Route<'a> {
     }
 }
 
-pub(super) fn is_commit(revision: &str) -> bool {
+pub(crate) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl Place<'_> {
     /// Returns the path of the file at the hub.
-    pub(super) fn locator(&self) -> String {
+    pub(crate) fn locator(&self) -> String {
         let Self { kind, repo, revision, path } = self;
         let prefix = if *kind == MODELS { String::new() } else { format!("{kind}/") };
         format!("{prefix}{repo}/resolve/{revision}/{path}")
     }
 
     /// Returns the path of an API route.
-    pub(super) fn api(&self, verb: &str) -> String {
+    pub(crate) fn api(&self, verb: &str) -> String {
         let Self { kind, repo, revision, path } = self;
         format!("api/{kind}/{repo}/{verb}/{revision}/{path}").trim_end_matches('/').to_owned()
     }
 
     /// Returns the root of its repository in another revision.
-    pub(super) fn root_at<'r>(&'r self, revision: &'r str) -> Place<'r> {
+    pub(crate) fn root_at<'r>(&'r self, revision: &'r str) -> Place<'r> {
         Place { revision, path: "", ..*self }
     }
 }

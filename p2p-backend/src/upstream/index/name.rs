@@ -1,19 +1,19 @@
 //! The names of projects, and how the name of a file tells its project.
 
-use crate::sources::path;
+use crate::upstream::source::path;
 
 /// Pages that are searched for one file.
 const MAX_CANDIDATES: usize = 3;
 
 /// Returns the normalized form of PEP 503; none if it is not a project's name.
-pub(super) fn normalize(name: &str) -> Option<String> {
+pub(crate) fn normalize(name: &str) -> Option<String> {
     let words: Vec<&str> = name.split(['-', '_', '.']).filter(|word| !word.is_empty()).collect();
     let is_name = !words.is_empty() && words.iter().all(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     is_name.then(|| words.join("-").to_ascii_lowercase())
 }
 
 /// Returns the projects that the file at a path may belong to, the likeliest first: its name ends where a version begins.
-pub(super) fn projects_of(path: &str) -> Vec<String> {
+pub(crate) fn projects_of(path: &str) -> Vec<String> {
     let file = path.rsplit('/').next().unwrap_or_default();
     let ends = file
         .match_indices('-')
@@ -29,7 +29,7 @@ pub(super) fn projects_of(path: &str) -> Vec<String> {
 }
 
 /// Splits a canonical locator into the project that it names, if any, and `HOST/PATH`.
-pub(super) fn split_locator(locator: &str) -> (Option<String>, &str) {
+pub(crate) fn split_locator(locator: &str) -> (Option<String>, &str) {
     let named =
         locator.split_once(&path::encode(b"@")).and_then(|(project, address)| Some((normalize(project)?, address)));
     named.map_or((None, locator), |(project, address)| (Some(project), address))

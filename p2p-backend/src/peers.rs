@@ -1,24 +1,19 @@
-//! What collections need of the driver besides reads: blobs that come from a local caller, signatures, and requests to members.
+//! The other nodes as this one sees them: who is a member, requests to them, and their signatures.
 
-use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use nydus_rafs::Digest;
-use nydus_scheduler::{Object, Peer};
+use nydus_scheduler::config::Trust;
+use nydus_scheduler::{Object, Peer, View};
 
-use super::Driver;
-use super::view::find;
-use crate::cache::inflight::FetchGroup;
-use crate::cache::pieces::PieceSource;
-use crate::cache::store::Pin;
+use crate::cache::document::MAX_DOCUMENT;
+use crate::cache::lock;
+use crate::cluster::identity::Identity;
 use crate::cluster::member::{Member, Standing};
-use crate::cluster::{DocumentRequest, RequestError, SignedAttestation, Table};
+use crate::cluster::{Node, PeerRoute, RequestError, SignedAttestation, Table};
 
-/// For a peer's answer to [`DocumentRequest::Keep`], which does not wait for its download.
-const KEEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// No piece has this number, so a signature of sums is no attestation.
 const WHOLE: u32 = u32::MAX;
 
@@ -33,37 +28,57 @@ pub(crate) enum Unanswered {
     Failed(RequestError),
 }
 
-/// Answers one kind of [`DocumentRequest`].
-pub(crate) trait Responder: std::fmt::Debug + Send + Sync {
-    fn asked(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Option<Bytes>>;
+/// A node without `[swarm]` has no identity, and no members.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    identity: Option<Arc<Identity>>,
+    /// Set when the node starts, which is after all that answers its peers has been made.
+    node: OnceLock<Node>,
+    view: Mutex<Arc<View>>,
+    trust: Trust,
 }
 
-impl Driver {
-    /// Runs blocking work, which a stop waits for.
-    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        match self.tasks.spawn_blocking(work).await {
-            Ok(done) => done,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime is shutting down.
-            Err(_) => std::future::pending().await,
-        }
+impl Peers {
+    pub(crate) fn new(identity: Option<Arc<Identity>>, trust: Trust) -> Arc<Self> {
+        Arc::new(Self { identity, node: OnceLock::new(), view: Mutex::default(), trust })
     }
 
-    /// Stores a piece unless it is cached or in flight. Returns false if there is no room. Blocks.
-    pub(crate) fn insert(&self, pin: &Pin, piece: u64, bytes: &Bytes) -> io::Result<bool> {
-        let (mut claims, _wanted) = pin.blob().claim(piece..piece + 1, &FetchGroup::new([0; 32], false));
-        let Some(claim) = claims.pop() else { return Ok(true) };
-        if !claim.inflight().complete(bytes, blake3::hash(bytes).into()) {
-            return Err(io::Error::other("the piece is being written by another request"));
-        }
-        self.store.keep(pin, claim, PieceSource::Registry, || {})
+    pub(crate) fn identity(&self) -> Option<&Identity> {
+        self.identity.as_deref()
     }
 
-    /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
-    pub(crate) async fn is_whole(self: &Arc<Self>, pin: &Pin) -> bool {
-        let (own, pin) = (self.clone(), pin.clone());
-        self.blocking(move || own.verify_now(&pin) && pin.stored() == pin.size() && (pin.proved() || !pin.has_check()))
-            .await
+    pub(crate) fn join(&self, node: Node) -> &Node {
+        self.node.get_or_init(|| node)
+    }
+
+    pub(crate) fn node(&self) -> Option<&Node> {
+        self.node.get()
+    }
+
+    pub(crate) fn set_view(&self, view: Arc<View>) {
+        *lock(&self.view) = view;
+    }
+
+    /// Whether this node takes no member's word.
+    pub(crate) fn wants_proof(&self) -> bool {
+        self.trust == Trust::Proof
+    }
+
+    /// Returns the other members in the order of their rank for a key.
+    pub(crate) fn homes(&self, key: Digest) -> Vec<Peer> {
+        let Some(me) = self.identity.as_ref().map(|identity| identity.peer()) else { return Vec::new() };
+        let view = lock(&self.view).clone();
+        view.homes_among(&Object(key), 0, |peer| *peer != me)
+    }
+
+    /// None if the peer fails, or has no such route.
+    pub(crate) async fn ask(&self, peer: Peer, route: PeerRoute, body: Bytes, limit: Duration) -> Option<Bytes> {
+        let node = self.node()?;
+        let member = find(&node.table(), &peer)?;
+        let answer = tokio::time::timeout(limit, node.ask(&member, route, body, MAX_DOCUMENT)).await;
+        let answer =
+            answer.map_err(|error| error.to_string()).and_then(|answer| answer.map_err(|error| error.to_string()));
+        answer.inspect_err(|error| tracing::debug!(%peer, request = route.0, error, "no answer about a document")).ok()
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {
@@ -103,7 +118,7 @@ impl Driver {
     pub(crate) async fn ask_member(
         &self,
         member: &Member,
-        request: DocumentRequest,
+        route: PeerRoute,
         body: Bytes,
         limit: usize,
     ) -> Result<Bytes, Unanswered> {
@@ -113,16 +128,11 @@ impl Driver {
         tokio::select! {
             biased;
             _ = gone => Err(Unanswered::Gone),
-            answer = node.ask_about_document(member, request, body, limit) => answer.map_err(|error| match error {
+            answer = node.ask(member, route, body, limit) => answer.map_err(|error| match error {
                 RequestError::Status { status: http::StatusCode::NOT_FOUND, .. } => Unanswered::Older,
                 error => Unanswered::Failed(error),
             }),
         }
-    }
-
-    /// None if the peer fails, or is of a release without replicas.
-    pub(crate) async fn ask_keeper(&self, peer: Peer, request: Bytes) -> Option<Bytes> {
-        self.ask(peer, DocumentRequest::Keep, request, KEEP_TIMEOUT).await
     }
 
     /// Signs that `sums` are those of the files `of`; none without a cluster.
@@ -131,7 +141,7 @@ impl Driver {
         Some([&signed.by.0[..], &signed.signature.0].concat())
     }
 
-    /// Returns the member that made a signature of [`Driver::sign_sums`], unless this node takes no member's word.
+    /// Returns the member that made a signature of [`Self::sign_sums`], unless this node takes no member's word.
     pub(crate) fn trusted_signer(&self, of: &Digest, sums: &[u8], signature: &[u8]) -> Option<Peer> {
         let (by, signature) = signature.split_first_chunk()?;
         let (by, signature) = (Peer(*by), crate::cluster::peer::Signature(signature.try_into().ok()?));
@@ -139,11 +149,13 @@ impl Driver {
         let holds = SignedAttestation { by, sum: blake3::hash(sums).into(), signature }.holds(of, WHOLE);
         (is_member && holds && !self.wants_proof()).then_some(by)
     }
+}
 
-    /// Quarantines a peer that has signed false sums of `object`.
-    pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
-        let state = &mut *self.state();
-        state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));
-        self.feed_all(state, []);
-    }
+pub(crate) fn find(table: &Table, peer: &Peer) -> Option<Member> {
+    table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
+}
+
+/// Returns this machine's name.
+pub(crate) fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }

@@ -1,16 +1,15 @@
 //! Status reports for the operator.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use nydus_rafs::Digest;
 use nydus_registry::control::CachedBlob;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
-use nydus_scheduler::protocol::Urgency;
 
-use super::readers::LocalReader;
-use super::{Driver, view};
+use crate::cache::store::Store;
 use crate::cluster::member::{Member, Standing};
-use crate::counters::SourceLabel;
+use crate::counters::{Metrics, SourceLabel};
+use crate::peers::{Peers, find};
+use crate::services::Services;
 
 fn standing(member: &Member) -> String {
     match member.standing {
@@ -21,12 +20,28 @@ fn standing(member: &Member) -> String {
     .into()
 }
 
-impl Driver {
+/// What `nydusctl swarm` shows of this node.
+#[derive(Debug)]
+pub(crate) struct Overview {
+    store: Arc<Store>,
+    peers: Arc<Peers>,
+    metrics: Arc<Metrics>,
+}
+
+impl Overview {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self {
+            store: services.store.clone(),
+            peers: services.peers.clone(),
+            metrics: services.metrics.clone(),
+        })
+    }
+
     /// Returns the node's status, or `None` before it has started.
     pub(crate) fn status(&self) -> Option<Diagnosis> {
-        let (node, metrics) = (self.node()?, &self.metrics);
+        let (node, metrics) = (self.peers.node()?, &self.metrics);
         let table = node.table();
-        let own = view::find(&table, &node.identity().peer())?;
+        let own = find(&table, &node.identity().peer())?;
         let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
         let (registry, peers) = (bytes("registry"), bytes("peer"));
         let taken = registry + peers;
@@ -46,21 +61,9 @@ impl Driver {
         Some(Diagnosis { status, problems: node.problems() })
     }
 
-    /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
-    pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
-        let (state, mut all) = (self.state(), BTreeMap::new());
-        for LocalReader { context, .. } in state.readers.values() {
-            all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
-        }
-        for read in state.reads.values() {
-            all.entry(read.object().0).or_insert((false, false)).1 = true;
-        }
-        all
-    }
-
     /// Lists the cluster members.
     pub(crate) fn peers(&self) -> Vec<Peer> {
-        let Some(node) = self.node() else { return Vec::new() };
+        let Some(node) = self.peers.node() else { return Vec::new() };
         let me = node.identity().peer();
         let describe = |member: &Member| Peer {
             peer: member.peer().to_string(),

@@ -9,11 +9,17 @@ use http::HeaderValue;
 use nydus_scheduler::Object;
 use url::Url;
 
-use super::download::File;
-use super::lookup::successful;
-use super::{Failure, Kind, Listener, Source, Sources, hub, path};
-use crate::origin::Credential;
+use super::endpoint::Endpoint;
+use super::resume::SentPrefixes;
+use super::{Failure, Kind, Source, hub};
+use crate::origin::{Credential, Listener};
+use crate::services::Services;
+use crate::settings::Settings;
 use crate::transfer::context::FetchContext;
+use crate::upstream::files::bucket;
+use crate::upstream::files::bucket::locator_of_key;
+use crate::upstream::source::path;
+use crate::upstream::source::question::successful;
 
 /// Files of a bucket that are asked about at once.
 const CONCURRENCY: usize = 16;
@@ -35,46 +41,36 @@ pub(crate) enum Located {
     File(Url),
 }
 
-impl Source {
-    /// Returns the context and the size of a file that the caller may read.
-    pub(super) async fn admit(
-        self: &Arc<Self>,
-        locator: &str,
-        credential: &Credential,
-        revalidates: bool,
-    ) -> Result<(FetchContext, u64), Failure> {
-        if path::canonical(locator).as_deref() != Some(locator) {
-            return Err(Failure::Path);
-        }
-        let (document, credential) = match self.kind {
-            Kind::HuggingFace => hub::describe(self, locator, credential).await?,
-            _ => (
-                self.document(self.about_file(locator, credential).revalidated(revalidates)).await?,
-                credential.clone(),
-            ),
-        };
-        let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
-        if file.document.head.size == Some(0) {
-            file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
-        }
-        let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
-        self.driver.wake(access.object.0).await;
-        self.driver.agreed_size(access.object, size, &self.client.label())?;
-        self.driver.admit(&access, size);
-        self.note_name(locator, access.object, size, access.caller.is_none());
-        let (key, credential) = (self.keys.key(&access), file.credential);
-        Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
-    }
+/// The configured sources.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    endpoints: Vec<Arc<Endpoint>>,
 }
 
-impl Sources {
+impl Catalog {
+    /// Blocks briefly.
+    pub(crate) fn new(services: &Services, settings: &Settings) -> Arc<Self> {
+        let sent = Arc::new(SentPrefixes::load(&settings.data_dir));
+        let endpoint = |source| Endpoint::new(services, source, &sent, settings.prefetch);
+        Arc::new(Self { endpoints: services.sources.iter().map(endpoint).collect() })
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Arc<Source>> {
+        self.endpoints.iter().map(|endpoint| &endpoint.source)
+    }
+
+    pub(super) fn endpoint(&self, name: &str) -> Result<&Arc<Endpoint>, Failure> {
+        let found = self.endpoints.iter().find(|endpoint| endpoint.source.client.name == name);
+        found.ok_or_else(|| Failure::Source(name.to_owned()))
+    }
+
     fn named(&self, name: &str) -> Result<&Arc<Source>, Failure> {
-        self.all.iter().find(|source| source.client.name == name).ok_or_else(|| Failure::Source(name.to_owned()))
+        self.endpoint(name).map(|endpoint| &endpoint.source)
     }
 
     /// Returns the names of the hubs, in the order of the configuration.
     pub(crate) fn hubs(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().filter(|source| source.kind == Kind::HuggingFace).map(|source| &*source.client.name)
+        self.sources().filter(|source| source.kind == Kind::HuggingFace).map(|source| &*source.client.name)
     }
 
     /// Returns what a source is shown for a caller. A hub takes the password of an account as the token.
@@ -102,7 +98,7 @@ impl Sources {
     pub(crate) fn source_of(&self, url: &Url) -> Option<(&str, String)> {
         let path = path::canonical(url.path())?;
         let below =
-            self.all.iter().filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
+            self.sources().filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
         let below =
             below.filter_map(|source| Some((&*source.client.name, path.strip_prefix(source.client.url.path())?)));
         below.min_by_key(|(_, locator)| locator.len()).map(|(name, locator)| (name, locator.to_owned()))
@@ -116,13 +112,13 @@ impl Sources {
 
     /// Records the name of a file before it is read.
     pub(crate) fn note_name(&self, name: &str, locator: &str, object: Object, size: u64) {
-        self.named(name).iter().for_each(|source| source.note_name(locator, object, size, false));
+        self.endpoint(name).iter().for_each(|endpoint| endpoint.note_name(locator, object, size, false));
     }
 
     /// Returns the source that has a key of a bucket, and the locator there.
     pub(crate) fn source_of_key(&self, bucket: &str, key: &str) -> Option<(&str, String)> {
-        let mut servers = self.all.iter().filter(|source| source.kind == Kind::Files);
-        servers.find_map(|source| Some((&*source.client.name, source.locator_of_key(bucket, key)?)))
+        let mut servers = self.sources().filter(|source| source.kind == Kind::Files);
+        servers.find_map(|source| Some((&*source.client.name, locator_of_key(&source.client, bucket, key)?)))
     }
 
     pub(crate) fn locate(&self, name: &str, locator: &str) -> Option<Located> {
@@ -142,7 +138,7 @@ impl Sources {
         revision: &str,
         credential: &Credential,
     ) -> Result<(String, Vec<Listed>), Failure> {
-        Box::pin(hub::list(self.named(name)?, repository, revision, credential)).await
+        Box::pin(hub::list(self.endpoint(name)?, repository, revision, credential)).await
     }
 
     /// Returns the files below `prefix`, which ends with a slash unless it is empty.
@@ -154,12 +150,12 @@ impl Sources {
         credential: &Credential,
     ) -> Result<Vec<Listed>, Failure> {
         let source = self.named(name)?;
-        let mut keys = source.keys(bucket, prefix, credential).await?;
+        let mut keys = bucket::keys(&source.client, bucket, prefix, credential).await?;
         // Consoles make an empty object for each folder.
         keys.retain(|key| !key.ends_with('/') && key.starts_with(prefix));
         let describe = |key: String| async move {
-            let locator = source.locator_of_key(bucket, &key).ok_or(Failure::Path)?;
-            let (context, size) = source.admit(&locator, credential, true).await?;
+            let locator = locator_of_key(&source.client, bucket, &key).ok_or(Failure::Path)?;
+            let (context, size) = self.admit(name, &locator, credential, true).await?;
             Ok(Listed { path: key[prefix.len()..].to_owned(), size, object: context.access.object, locator })
         };
         futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await
@@ -173,11 +169,12 @@ impl Sources {
         credential: &Credential,
         revalidates: bool,
     ) -> Result<(FetchContext, u64), Failure> {
-        Box::pin(self.named(name)?.admit(locator, credential, revalidates)).await
+        Box::pin(self.endpoint(name)?.admit(locator, credential, revalidates)).await
     }
 
     /// Succeeds if the source itself has just accepted the caller for a file.
     pub(crate) async fn confirm(&self, name: &str, locator: &str, credential: &Credential) -> Result<(), Failure> {
-        successful(Box::pin(self.named(name)?.resolve(locator, credential)).await?.document).map(drop)
+        successful(Box::pin(self.named(name)?.resolve(locator, credential)).await?.document)?;
+        Ok(())
     }
 }

@@ -1,13 +1,12 @@
 //! One upstream: its client and its health.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nydus_registry::registry::Client;
 use prometheus_client::metrics::counter::Counter;
 
-use super::source::FileReader;
 use crate::origin::error::UpstreamError;
 
 /// Backoff for an unreachable mirror.
@@ -37,8 +36,7 @@ pub(super) struct Link {
     pub(super) lends: bool,
     /// It has redirected the HEAD request for a blob, so checks of blobs begin with GET.
     pub(super) redirects: AtomicBool,
-    /// Both only for a source.
-    pub(super) files: OnceLock<Weak<dyn FileReader>>,
+    /// Only for a source.
     pub(super) received: Option<Counter>,
     /// The end of the backoff.
     unreachable_until: Mutex<Option<Instant>>,
@@ -50,18 +48,16 @@ pub(super) struct Link {
 
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
-        let (files, received, unreachable_until, last_logged, problem) = Default::default();
         Self {
             name,
             client,
             trusted,
             lends,
             redirects: AtomicBool::new(false),
-            files,
-            received,
-            unreachable_until,
-            last_logged,
-            problem,
+            received: None,
+            unreachable_until: Mutex::default(),
+            last_logged: Mutex::default(),
+            problem: Mutex::default(),
         }
     }
 

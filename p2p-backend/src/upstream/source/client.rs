@@ -15,16 +15,15 @@ use reqwest::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use url::Url;
 
-use super::Listener;
-use super::files::s3::{S3Key, region_of};
+use super::s3::{S3Key, region_of};
 use crate::cache::document::{Document, Head, MAX_BODY};
-use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, Listener};
 use crate::settings::PrepareError;
 use crate::settings::source::{Lend, SourceConfig};
 
 /// The headers of a source that its documents keep, and callers get.
-pub(super) const KEPT_HEADERS: [&str; 12] = [
+pub(crate) const KEPT_HEADERS: [&str; 12] = [
     "content-type",
     "content-disposition",
     "etag",
@@ -78,13 +77,13 @@ impl Account {
     }
 }
 
-pub(super) struct SourceClient {
-    pub(super) name: String,
+pub(crate) struct SourceClient {
+    pub(crate) name: String,
     /// It ends with a slash.
-    pub(super) url: Url,
-    pub(super) client: Client,
+    pub(crate) url: Url,
+    pub(crate) client: Client,
     /// Bytes of bodies.
-    pub(super) received: Counter,
+    pub(crate) received: Counter,
     account: Option<Account>,
     lends_to_pods: bool,
     /// For callers' S3 keys.
@@ -94,36 +93,36 @@ pub(super) struct SourceClient {
 
 /// A request before its credential is added.
 #[derive(Debug, Clone)]
-pub(super) struct Outgoing {
-    pub(super) method: Method,
-    pub(super) url: Url,
-    pub(super) headers: HeaderMap,
-    pub(super) body: Option<Bytes>,
+pub(crate) struct Outgoing {
+    pub(crate) method: Method,
+    pub(crate) url: Url,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Option<Bytes>,
 }
 
 impl Outgoing {
-    pub(super) fn new(method: Method, url: Url) -> Self {
+    pub(crate) fn new(method: Method, url: Url) -> Self {
         let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
         Self { method, url, headers, body: None }
     }
 
-    pub(super) fn with(mut self, name: http::HeaderName, value: Option<HeaderValue>) -> Self {
+    pub(crate) fn with(mut self, name: http::HeaderName, value: Option<HeaderValue>) -> Self {
         value.map(|value| self.headers.insert(name, value));
         self
     }
 }
 
 /// A document as the source sent it.
-pub(super) struct Received {
-    pub(super) document: Document,
-    pub(super) headers: HeaderMap,
+pub(crate) struct Received {
+    pub(crate) document: Document,
+    pub(crate) headers: HeaderMap,
     /// After redirects.
-    pub(super) url: Url,
+    pub(crate) url: Url,
     _turn: Option<OwnedSemaphorePermit>,
 }
 
 /// Returns the status and the kept headers of a response.
-pub(super) fn describe(response: &Response) -> Document {
+pub(crate) fn describe(response: &Response) -> Document {
     let status = response.status().as_u16();
     let kept = KEPT_HEADERS.iter().flat_map(|name| {
         let values = response.headers().get_all(*name).iter();
@@ -136,7 +135,7 @@ pub(super) fn describe(response: &Response) -> Document {
 }
 
 /// Returns where a response redirects to.
-pub(super) fn location(response: &Response) -> Option<Url> {
+pub(crate) fn location(response: &Response) -> Option<Url> {
     let location = response.headers().get(LOCATION).filter(|_| is_redirect(response.status()))?;
     let url = response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()?;
     matches!(url.scheme(), "http" | "https").then_some(url)
@@ -144,7 +143,7 @@ pub(super) fn location(response: &Response) -> Option<Url> {
 
 impl SourceClient {
     /// Blocks briefly.
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &SourceConfig,
         url: Url,
         client: Client,
@@ -156,30 +155,30 @@ impl SourceClient {
         Ok(Self { name, url, client, received, account, lends_to_pods, region, large })
     }
 
-    pub(super) fn lends_s3(&self) -> bool {
+    pub(crate) fn lends_s3(&self) -> bool {
         matches!(self.account, Some(Account::S3(_)))
     }
 
-    pub(super) fn lends(&self, listener: Listener) -> bool {
+    pub(crate) fn lends(&self, listener: Listener) -> bool {
         self.account.is_some() && (listener == Listener::Node || self.lends_to_pods)
     }
 
     /// Returns its name in messages.
-    pub(super) fn label(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         format!("source {}", self.name)
     }
 
-    pub(super) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
+    pub(crate) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
         UpstreamError::Invalid { by: self.label(), reason: reason.into() }
     }
 
     /// Sends a request and follows its redirects. An error status is no error here.
-    pub(super) async fn send(&self, request: Outgoing, credential: &Credential) -> Result<Response, UpstreamError> {
+    pub(crate) async fn send(&self, request: Outgoing, credential: &Credential) -> Result<Response, UpstreamError> {
         self.send_until(request, credential, |_| false).await
     }
 
     /// The same, but returns the first redirect that `suffices`.
-    pub(super) async fn send_until(
+    pub(crate) async fn send_until(
         &self,
         mut request: Outgoing,
         credential: &Credential,
@@ -245,7 +244,7 @@ impl SourceClient {
     }
 
     /// Requests a document, and reads all of it.
-    pub(super) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
+    pub(crate) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
         let response =
             self.send(request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))), credential).await?;
         let (mut document, headers, url) = (describe(&response), response.headers().clone(), response.url().clone());
@@ -287,7 +286,7 @@ impl SourceClient {
     }
 
     /// Returns the headers and the size of a file. It asks with HEAD where that may work, and else for one byte.
-    pub(super) async fn probe(&self, url: &Url, credential: &Credential) -> Result<Document, UpstreamError> {
+    pub(crate) async fn probe(&self, url: &Url, credential: &Credential) -> Result<Document, UpstreamError> {
         // A signature is for GET, the caller's as well as that of a redirect.
         if credential.query.is_none() {
             let response = self.send(Outgoing::new(Method::HEAD, url.clone()), credential).await?;

@@ -32,17 +32,25 @@ impl Anonymous {
     }
 }
 
-impl Upstreams {
+/// Asks upstreams about a caller's rights.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe<'u> {
+    pub(super) upstreams: &'u Upstreams,
+}
+
+impl Probe<'_> {
     /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no error here.
-    pub(crate) async fn head_anonymously(&self, call: &Call<'_>) -> Anonymous {
-        let Some(link) = &self.link(Upstream::Registry, call.registry).ok().filter(|link| !link.lends) else {
+    pub(crate) async fn head_anonymously(self, call: &Call<'_>) -> Anonymous {
+        let Some(link) = &self.upstreams.links.get(Upstream::Registry, call.registry).ok().filter(|link| !link.lends)
+        else {
             return Anonymous::Refused;
         };
         let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
         let answer = async {
             // Only its headers tell what a tag names.
             if !call.path.contains("/sha256:") {
-                let answer = self.follow(link, &self.request(Upstream::Registry, link, &head).await?).await?;
+                let registry = self.upstreams.registry(Upstream::Registry, link);
+                let answer = registry.follow(&registry.request(&head).await?).await?;
                 return Ok(
                     (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
                 );
@@ -54,11 +62,12 @@ impl Upstreams {
     }
 
     /// The same for a manifest, which the registry must deliver with these bytes.
-    pub(crate) async fn get_anonymously(&self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
-        let Ok(link) = &self.link(Upstream::Registry, call.registry) else { return Anonymous::Refused };
+    pub(crate) async fn get_anonymously(self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
+        let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else { return Anonymous::Refused };
         let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
         let answer = async {
-            let answer = self.follow(link, &self.request(Upstream::Registry, link, &get).await?).await?;
+            let registry = self.upstreams.registry(Upstream::Registry, link);
+            let answer = registry.follow(&registry.request(&get).await?).await?;
             let headers = answer.headers().clone();
             let mut body = link.client.http().body(answer);
             Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
@@ -67,9 +76,9 @@ impl Upstreams {
     }
 
     /// Returns the size of a blob or manifest if the caller may read it.
-    pub(crate) async fn probe(&self, call: &Call<'_>, no_mirror: bool) -> Result<u64, UpstreamError> {
-        for via in self.mirrors(true).filter(|_| !no_mirror) {
-            match self.in_time(via, call, self.probe_at(via, call)).await {
+    pub(crate) async fn size(self, call: &Call<'_>, no_mirror: bool) -> Result<u64, UpstreamError> {
+        for via in self.upstreams.links.mirrors(true).filter(|_| !no_mirror) {
+            match self.upstreams.in_time(via, call, self.probe_at(via, call)).await {
                 Ok(size) => return Ok(size),
                 Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
             }
@@ -78,10 +87,10 @@ impl Upstreams {
     }
 
     /// Checks that an upstream has the blob now and accepts the caller. Returns its size, if that is stated.
-    pub(crate) async fn confirm(&self, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+    pub(crate) async fn confirm(self, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
         let head = Call { method: Method::HEAD, authorizes: true, confirms: true, ..call.clone() };
-        for via in self.mirrors(false) {
-            match self.in_time(via, &head, self.send(via, &head)).await {
+        for via in self.upstreams.links.mirrors(false) {
+            match self.upstreams.in_time(via, &head, self.upstreams.send(via, &head)).await {
                 Ok(answer) if answer.headers.get(CONFIRM).is_some_and(|value| value == "1") => {
                     return Ok(length(&answer.headers));
                 }
@@ -92,23 +101,8 @@ impl Upstreams {
         self.stated_size(Upstream::Registry, &head).await
     }
 
-    /// A hung mirror must leave the registry time to authorize a caller before the caller times out.
-    pub(crate) async fn in_time<T>(
-        &self,
-        via: Upstream,
-        call: &Call<'_>,
-        work: impl Future<Output = Result<T, UpstreamError>>,
-    ) -> Result<T, UpstreamError> {
-        if via == Upstream::Registry || !call.authorizes {
-            return work.await;
-        }
-        let (link, limit) = (&*self.link(via, call.registry)?, self.mirror_probe);
-        let silent = |_| self.failed(via, link, call.path, UpstreamError::Silent { by: link.name.clone(), limit });
-        tokio::time::timeout(limit, work).await.map_err(silent)?
-    }
-
-    async fn probe_at(&self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
-        let link = &*self.link(via, call.registry)?;
+    async fn probe_at(self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
+        let link = &*self.upstreams.links.get(via, call.registry)?;
         let no_size = || UpstreamError::Unsized { by: link.name.clone() };
         // A registry that ignores ranges answers the GET with the whole blob, which `send` keeps.
         let keeps_whole = call.takes_all && call.size.is_none() && call.blob.is_some();
@@ -119,14 +113,15 @@ impl Upstreams {
     }
 
     /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
-    async fn learn_size(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+    async fn learn_size(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
         let head = self.head(via, link, call).await;
-        let head = head.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let head =
+            head.map_err(|error| self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         let size = head.and_then(|consent| consent.size);
         if size.is_some() {
             return Ok(size);
         }
-        let answer = match self.send(via, &first_byte(call)).await {
+        let answer = match self.upstreams.send(via, &first_byte(call)).await {
             Err(UpstreamError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => return Ok(None),
             answer => answer?,
         };
@@ -135,29 +130,30 @@ impl Upstreams {
     }
 
     /// Fails unless the upstream consents.
-    async fn stated_size(&self, via: Upstream, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
-        let link = &*self.link(via, call.registry)?;
+    async fn stated_size(self, via: Upstream, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let link = &*self.upstreams.links.get(via, call.registry)?;
         match Box::pin(self.consent(via, link, call)).await {
             Ok(consent) => Ok(consent.size),
-            Err(error) => Err(self.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
+            Err(error) => Err(self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
         }
     }
 
     /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
-    async fn consent(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
+    async fn consent(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
         if let Some(consent) = self.head(via, link, call).await? {
             return Ok(consent);
         }
-        Consent::of_first_byte(&link.client, &self.request(via, link, &first_byte(call)).await?).await
+        Consent::of_first_byte(&link.client, &self.upstreams.registry(via, link).request(&first_byte(call)).await?)
+            .await
     }
 
     /// Sends HEAD without following redirects; none if the answer is inconclusive.
-    async fn head(&self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
+    async fn head(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
         if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let head = Call { method: Method::HEAD, range: None, ..call.clone() };
-        let answer = link.client.call(&self.request(via, link, &head).await?).await?;
+        let answer = link.client.call(&self.upstreams.registry(via, link).request(&head).await?).await?;
         let status = answer.status();
         match status.as_u16() {
             _ if status.is_success() => Ok(Consent::of_head(call.path, status, answer.headers())),

@@ -18,7 +18,7 @@ pub(crate) fn canonical(path: &str) -> Option<String> {
 }
 
 /// Encodes one segment.
-pub(super) fn encode(plain: &[u8]) -> String {
+pub(crate) fn encode(plain: &[u8]) -> String {
     percent_encode(plain, RESERVED).to_string()
 }
 
@@ -27,12 +27,12 @@ pub(crate) fn decode(path: &str) -> String {
 }
 
 /// Returns the canonical spelling of a path that is not encoded.
-pub(super) fn of_plain(path: &str) -> String {
+pub(crate) fn of_plain(path: &str) -> String {
     path.split('/').map(|segment| encode(segment.as_bytes())).collect::<Vec<_>>().join("/")
 }
 
 /// Appends a canonical path to a source's URL.
-pub(super) fn below(base: &Url, path: &str) -> Url {
+pub(crate) fn below(base: &Url, path: &str) -> Url {
     let mut url = base.clone();
     url.set_path(&format!("{}{path}", base.path()));
     url

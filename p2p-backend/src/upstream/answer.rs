@@ -23,12 +23,12 @@ pub(crate) struct Answer {
     pub(super) via: Upstream,
     pub(super) registry: String,
     pub(super) path: String,
-    pub(super) body: Source,
+    pub(super) body: Payload,
 }
 
 /// The source of a response's bytes.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum Payload {
     /// Streamed from the upstream.
     Wire(Body),
     /// From the spool, if the upstream ignored the range.
@@ -48,15 +48,15 @@ impl Answer {
     /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
     pub(crate) fn brings_all(&self) -> bool {
         match &self.body {
-            Source::Wire(_) => false,
-            Source::Spooled { whole, .. } => whole.take(),
-            Source::Streamed(part) => part.is_first,
+            Payload::Wire(_) => false,
+            Payload::Spooled { whole, .. } => whole.take(),
+            Payload::Streamed(part) => part.is_first,
         }
     }
 }
 
 /// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
-pub(super) fn partial(size: u64, left: Range<u64>, body: Source, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_>) -> Result<Answer, UpstreamError> {
     if left.is_empty() {
         let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
         return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });

@@ -16,12 +16,22 @@ use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, Object, Peer};
 use serde::{Deserialize, Serialize};
 
-use super::Driver;
-use super::context::FetchContext;
-use super::filling::Fill;
+use crate::cache::store::Store;
+use crate::cluster::{DocumentRequest, PeerRoute};
+use crate::names::Names;
 use crate::origin::{Origin, split_hash};
-use crate::scope::{self, Scopes};
-use crate::status::host_name;
+use crate::peers::host_name;
+use crate::scope;
+use crate::scope::Scopes;
+use crate::services::Services;
+use crate::transfer::Driver;
+use crate::transfer::context::FetchContext;
+use crate::transfer::filling::Fill;
+use crate::upstream::Upstreams;
+
+pub(crate) const ORDER: PeerRoute = DocumentRequest::Preheat.route();
+/// One byte each way: whether the receiver's readers wait for pieces.
+pub(crate) const DEMAND: PeerRoute = DocumentRequest::Demand.route();
 
 /// Of one order: its blobs, and the bytes that it has fetched.
 pub(crate) const MAX_PARTS: usize = 64;
@@ -100,10 +110,37 @@ impl Order {
     }
 }
 
-impl Driver {
-    pub(super) async fn answer_order(self: Arc<Self>, from: Peer, body: &[u8]) -> Option<Bytes> {
-        let outcome = match Order::decode(body) {
-            Some(order) => self.carry_out(order.scoped(self.scopes()), |part| self.clone().accept(from, part)).await,
+/// Carries out orders: those of this node, and those of other members.
+#[derive(Debug)]
+pub(crate) struct Worker {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    names: Arc<Names>,
+    scopes: Arc<Scopes>,
+}
+
+impl Worker {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            names: services.names.clone(),
+            scopes: services.scopes.clone(),
+        })
+    }
+
+    /// Answers [`DEMAND`].
+    pub(crate) async fn answer_demand(self: Arc<Self>, _: Peer, body: Bytes) -> Option<Bytes> {
+        let has_demand = self.watch_demand(*body == [1]).await;
+        Some(vec![u8::from(has_demand)].into())
+    }
+
+    /// Answers [`ORDER`].
+    pub(crate) async fn answer_order(self: Arc<Self>, from: Peer, body: Bytes) -> Option<Bytes> {
+        let outcome = match Order::decode(&body) {
+            Some(order) => self.carry_out(order.scoped(&self.scopes), |part| self.clone().accept(from, part)).await,
             None => Err("it does not understand the request; check that both run the same release".into()),
         };
         serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
@@ -114,7 +151,7 @@ impl Driver {
         let (begin, mut seen) = (Instant::now(), Instant::now());
         while begin.elapsed() < WATCH_TIME {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            let has_demand = self.state().scheduler.has_demand();
+            let has_demand = self.driver.has_demand();
             match (has_demand, known) {
                 (true, true) => seen = Instant::now(),
                 (true, false) => return true,
@@ -129,13 +166,8 @@ impl Driver {
     async fn accept(self: Arc<Self>, from: Peer, part: Part) -> Result<FetchContext, String> {
         let access = Access { caller: None, object: part.object(), origin: part.origin.as_str().into() };
         let context = FetchContext::new(access).ok_or("the origin of a blob is malformed")?;
-        self.wake(context.digest()).await;
-        let cached = self.store.held(&context.digest()).map(|pin| pin.size());
-        let state = &mut *self.state();
-        let commands = state.scheduler.claim_size(self.now(), from, part.object(), cached.unwrap_or(part.size));
-        commands.into_iter().for_each(|command| self.execute(state, command));
-        self.feed_all(state, []);
-        if cached.or(state.scheduler.known_size(&part.object())) != Some(part.size) {
+        self.driver.wake(context.digest()).await;
+        if self.driver.claim_size(from, part.object(), part.size) != Some(part.size) {
             return Err(format!("it knows sha256:{} with another size", context.digest()));
         }
         if let Origin::Registry { .. } = Origin::parse(&part.origin) {
@@ -174,7 +206,9 @@ impl Driver {
         let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));
-        match tokio::time::timeout(limit * 2, self.fill_range(&pin, &context, pieces, Fill::Awaited, || true)).await {
+        match tokio::time::timeout(limit * 2, self.driver.fill_range(&pin, &context, pieces, Fill::Awaited, || true))
+            .await
+        {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Some(error))) => Err(error.to_string()),
             Ok(Err(None)) => Err("a piece could not be cached; check its quota, free space and disk".into()),
@@ -184,9 +218,9 @@ impl Driver {
 
     async fn confirm(self: &Arc<Self>, part: &Part) -> Result<(), String> {
         let digest = part.object().0;
-        self.wake(digest).await;
+        self.driver.wake(digest).await;
         match self.store.held(&digest) {
-            Some(pin) if self.is_whole(&pin).await => Ok(()),
+            Some(pin) if self.driver.is_whole(&pin).await => Ok(()),
             _ => Err(format!(
                 "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"
             )),

@@ -12,18 +12,18 @@ use url::Url;
 
 use super::{html, name};
 use crate::cache::document::MAX_DOCUMENT;
-use crate::sources::path;
+use crate::upstream::source::path;
 
 /// Pages are not converted: HTML has no upload times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Json,
     Html,
 }
 
 impl Format {
     /// Returns the format that a caller prefers.
-    pub(super) fn accepted(accept: Option<&str>) -> Self {
+    pub(crate) fn accepted(accept: Option<&str>) -> Self {
         let weight = |wanted: &str| {
             let kinds = accept.unwrap_or_default().split(',').filter(|kind| kind.contains(wanted));
             kinds
@@ -34,7 +34,7 @@ impl Format {
     }
 
     /// Returns the Accept header for the index. A caller that prefers JSON reads HTML too.
-    pub(super) fn accept(self) -> HeaderValue {
+    pub(crate) fn accept(self) -> HeaderValue {
         HeaderValue::from_static(match self {
             Self::Json => {
                 "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html; q=0.1, text/html; q=0.01"
@@ -43,7 +43,7 @@ impl Format {
         })
     }
 
-    pub(super) fn of(content_type: Option<&str>) -> Self {
+    pub(crate) fn of(content_type: Option<&str>) -> Self {
         if content_type.is_some_and(|kind| kind.to_ascii_lowercase().contains("json")) {
             Self::Json
         } else {
@@ -53,10 +53,10 @@ impl Format {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Page {
-    pub(super) body: Vec<u8>,
+pub(crate) struct Page {
+    pub(crate) body: Vec<u8>,
     /// For each file: the canonical `HOST/PATH`, its URL, its sha256 and that of its metadata. A hash may be empty.
-    pub(super) table: String,
+    pub(crate) table: String,
 }
 
 /// Copies a page from front to back, and replaces parts of it.
@@ -86,7 +86,7 @@ struct JsonFile<'p> {
 }
 
 /// `url` is where the page came from. The empty project is the list of all projects.
-pub(super) fn rewrite(original: &[u8], format: Format, url: &Url, project: &str) -> Result<Page, String> {
+pub(crate) fn rewrite(original: &[u8], format: Format, url: &Url, project: &str) -> Result<Page, String> {
     let mut rewriter = Rewriter { original, copied: 0, project, page: Page::default() };
     match format {
         Format::Json => rewriter.json(url)?,

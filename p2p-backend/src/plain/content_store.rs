@@ -1,6 +1,7 @@
 //! Takes the blobs of containerd's content store as offloaded ones, which the snapshotter serves as nydusd does its cache.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use nydus_rafs::Digest;
@@ -9,23 +10,43 @@ use nydus_registry::offload::Request;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 
-use super::Driver;
 use crate::cache::hash::WholeHash;
-use crate::cache::store::Pin;
+use crate::cache::store::{Pin, Store};
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 
-impl Driver {
-    /// Offers a blob to peers, and frees this cache's own copy. Returns true if the request must be repeated with sums. Blocks.
+/// containerd's content store, as a part of this node's cache.
+#[derive(Debug)]
+pub(crate) struct ContentStore {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    tasks: Tasks,
+}
+
+impl ContentStore {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self { driver: services.driver.clone(), store: services.store.clone(), tasks: services.tasks.clone() })
+    }
+
+    /// Offers a blob to peers, and frees this cache's own copy. Returns true if the request must be repeated with sums.
     ///
     /// A blob of one piece is copied: its file is all that records it.
-    pub(crate) fn adopt(&self, blob: &StoredBlob) -> io::Result<bool> {
+    pub(crate) async fn adopt(self: &Arc<Self>, blob: StoredBlob) -> io::Result<bool> {
+        let own = self.clone();
+        self.tasks.blocking(move || own.adopt_now(&blob)).await
+    }
+
+    /// Blocks.
+    fn adopt_now(&self, blob: &StoredBlob) -> io::Result<bool> {
         let digest = blob.digest.parse::<Digest>().ok().filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
         self.offload_copies(blob, &digest)?;
-        let is_wanted = !self.is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
+        let is_wanted = !self.driver.is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
         }
-        let cached = self.store.held(&digest).filter(|pin| self.verify_now(pin) && pin.proved());
+        let cached = self.store.held(&digest).filter(|pin| self.driver.verify_now(pin) && pin.proved());
         if let Some(pin) = cached {
             let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
             return if pin.is_small() { Ok(false) } else { pin.adopt(blob.daemon, &sums).map(|()| false) };
@@ -35,11 +56,11 @@ impl Driver {
         let pin =
             self.store.pin(digest, blob.size).ok_or_else(|| io::Error::other("it is being read with another size"))?;
         if pin.is_small() {
-            self.insert(&pin, 0, &last)?;
+            self.driver.insert(&pin, 0, &last)?;
         } else {
             self.take_pieces(&pin, blob, sums)?;
         }
-        self.verify_now(&pin);
+        self.driver.verify_now(&pin);
         self.store.report();
         Ok(false)
     }
@@ -50,7 +71,7 @@ impl Driver {
         let copies =
             self.store.stated().into_iter().filter(|(name, stated)| stated == digest && !retained.contains_key(name));
         for pin in copies.filter_map(|(name, _)| self.store.held(&name)) {
-            if self.store.is_locked() && !pin.is_small() && self.verify_now(&pin) && pin.proved() {
+            if self.store.is_locked() && !pin.is_small() && self.driver.verify_now(&pin) && pin.proved() {
                 let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
                 pin.adopt(blob.daemon, &sums)?;
             }
@@ -62,7 +83,7 @@ impl Driver {
     fn read_whole(&self, blob: &StoredBlob, digest: Digest, sums: &[[u8; 32]]) -> io::Result<Bytes> {
         let damaged = || io::Error::other("containerd's copy is gone, or does not match its digest");
         let (mut hash, mut left) = (WholeHash::new(digest, blob.size).ok_or_else(damaged)?, blob.size);
-        for (piece, sum) in (0..).zip(sums).take_while(|_| !self.stop.is_cancelled()) {
+        for (piece, sum) in (0..).zip(sums).take_while(|_| !self.tasks.is_stopping()) {
             let bytes = blob.daemon.ask(&Request::Read { blob: digest.to_string(), piece, sum: *sum })?;
             if bytes.len() as u64 != left.min(nydus_registry::offload::PIECE) || blake3::hash(&bytes) != *sum {
                 break;

@@ -1,0 +1,93 @@
+//! Keeps the data directory within its limits, and fills it again after it was deleted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::MissedTickBehavior;
+
+use crate::cache::store::{Condition, Store};
+use crate::documents::Documents;
+use crate::peers::Peers;
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
+use crate::upstream::Upstreams;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The periodic work on the data directory.
+#[derive(Debug)]
+pub(crate) struct Upkeep {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    documents: Arc<Documents>,
+    peers: Arc<Peers>,
+    tasks: Tasks,
+    lost_data_dir: Notify,
+}
+
+impl Upkeep {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            documents: services.documents.clone(),
+            peers: services.peers.clone(),
+            tasks: services.tasks.clone(),
+            lost_data_dir: Notify::new(),
+        })
+    }
+
+    pub(super) fn start(self: &Arc<Self>) {
+        self.tasks.spawn(self.clone().tend_store());
+        self.tasks.spawn(self.clone().follow_daemons());
+    }
+
+    /// Waits until the data directory is gone and cannot be made again.
+    pub(super) async fn data_dir_lost(&self) {
+        self.lost_data_dir.notified().await;
+    }
+
+    async fn tend_store(self: Arc<Self>) {
+        let mut interval = tokio::time::interval(INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut condition = if self.store.is_locked() { Condition::Intact } else { Condition::Unusable };
+        loop {
+            interval.tick().await;
+            let own = self.clone();
+            condition = self.tasks.spawn_blocking(move || own.tend_once(condition)).await.unwrap_or(condition);
+            if condition == Condition::Forbidden {
+                self.lost_data_dir.notify_one();
+            }
+        }
+    }
+
+    /// A task of its own, because it may wait for nydusd.
+    async fn follow_daemons(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let own = self.clone();
+            // It fails only when the runtime shuts down.
+            drop(self.tasks.spawn_blocking(move || own.store.follow_daemons()).await);
+        }
+    }
+
+    fn tend_once(&self, before: Condition) -> Condition {
+        let condition = self.store.tend(before);
+        self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
+        if condition == Condition::Restored {
+            self.documents.disk().load();
+        }
+        self.documents.disk().trim();
+        if let Some(identity) = self.peers.identity().filter(|_| condition == Condition::Restored) {
+            if let Err(error) = identity.save_again() {
+                tracing::warn!(%error, "could not save the node identity; the next start makes a new one");
+            }
+            self.driver.save_again();
+        }
+        condition
+    }
+}

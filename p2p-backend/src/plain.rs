@@ -1,0 +1,3 @@
+//! Plain images: the layers in containerd's content store, and their indexes.
+
+pub(crate) mod content_store;

@@ -1,0 +1,416 @@
+//! Serves a file whose document has authorized the caller: from pieces, and verified if the response runs to the file's end.
+//! What cannot be cached is passed on.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::stream;
+use http::header::{
+    ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE, WARNING,
+};
+use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use nydus_registry::registry::head::length;
+use nydus_scheduler::grid::{MAX_PIECES, PIECE};
+use nydus_scheduler::{Access, AuthKeys, Object};
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::failure::Failure;
+use super::hub;
+use super::request::Request;
+use super::resume::{ResumeVerifier, SentPrefixes};
+use crate::cache::document::Document;
+use crate::cache::hash::WholeHash;
+use crate::cache::store::{Pin, Store};
+use crate::counters::{Metrics, NameLabel};
+use crate::names::{MIN_SIZE, Names};
+use crate::origin::Credential;
+use crate::origin::error::UpstreamError;
+use crate::serve::conditional::Precondition;
+use crate::serve::range::{Wanted, is_open_ended};
+use crate::serve::{body, prefetch};
+use crate::services::Services;
+use crate::settings::source::Kind;
+use crate::transfer::Driver;
+use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::context::FetchContext;
+use crate::transfer::readers::Held;
+use crate::transfer::verification::Verification;
+use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
+use crate::upstream::source::question::successful;
+use crate::upstream::source::{Source, file_name, path};
+
+/// Begins the name of the files of an index.
+pub(super) const PACKAGES: &str = "packages of source ";
+const REQUEST_HEADERS: [HeaderName; 6] =
+    [header::ACCEPT, RANGE, IF_RANGE, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE];
+/// Besides those that documents keep.
+const RESPONSE_HEADERS: [HeaderName; 5] =
+    [CONTENT_LENGTH, CONTENT_RANGE, CONTENT_ENCODING, ACCEPT_RANGES, header::CACHE_CONTROL];
+
+/// A file that a caller may read.
+pub(super) struct File {
+    pub(super) document: Document,
+    pub(super) locator: String,
+    /// With which the source gave the document.
+    pub(super) credential: Credential,
+}
+
+/// The reader of a response, and the bytes that it has read already.
+struct Opened {
+    range: Range<u64>,
+    reader: BlobReader,
+    first: Option<Bytes>,
+}
+
+/// Serves the files of one source.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    names: Arc<Names>,
+    metrics: Arc<Metrics>,
+    keys: AuthKeys,
+    pub(super) source: Arc<Source>,
+    sent: Arc<SentPrefixes>,
+    /// The key `prefetch`.
+    prefetch: bool,
+}
+
+impl Endpoint {
+    pub(super) fn new(
+        services: &Services,
+        source: &Arc<Source>,
+        sent: &Arc<SentPrefixes>,
+        prefetch: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            names: services.names.clone(),
+            metrics: services.metrics.clone(),
+            keys: services.keys,
+            source: source.clone(),
+            sent: sent.clone(),
+            prefetch,
+        })
+    }
+
+    /// Answers GET or HEAD.
+    pub(super) async fn download(
+        &self,
+        request: &Request,
+        mut file: File,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Failure> {
+        let mut is_last_try = false;
+        loop {
+            let mut answer = respond(&file.document);
+            *answer.body_mut() = no_body();
+            match Precondition::of(&request.headers, answer.headers().get(ETAG)) {
+                Precondition::Holds => {}
+                Precondition::Failed => return Err(Failure::Precondition),
+                Precondition::NotModified => {
+                    *answer.status_mut() = StatusCode::NOT_MODIFIED;
+                    return Ok(answer);
+                }
+            }
+            let size = file.document.head.size;
+            answer.headers_mut().extend(size.map(|size| (CONTENT_LENGTH, size.into())));
+            let shared = self.shared(&file);
+            if shared.is_some() {
+                answer.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+            }
+            if request.method == Method::HEAD || size == Some(0) {
+                return Ok(answer);
+            }
+            let Some((access, size)) = shared else { return self.pass_through(request, &file, answer, permit).await };
+            let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
+            let is_same =
+                request.headers.get(IF_RANGE).is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
+            match self.open_range(&file, access, size, request.header(RANGE).filter(|_| is_same)).await {
+                Ok((Opened { range, reader, first }, is_partial)) => {
+                    if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
+                        reader.prefetch_rest();
+                    }
+                    if is_partial {
+                        let value = format!("bytes {}-{}/{size}", range.start, range.end - 1).parse().ok();
+                        answer.headers_mut().extend(value.map(|value| (CONTENT_RANGE, value)));
+                        *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+                    }
+                    answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
+                    *answer.body_mut() = body::stream(first, reader, self.source.timeouts.stall, self.served(), permit);
+                    return Ok(answer);
+                }
+                // The file or the rights to it may have changed since its document.
+                Err(Failure::Upstream(error)) if !is_last_try && is_about_file(&error) => {
+                    let (question, before) =
+                        (self.source.about_file(&file.locator, &file.credential), Some(file.document));
+                    let key = self.source.key(&file_name(&file.locator), &file.credential);
+                    let answer =
+                        self.source.flight(key, question, before).await.map_err(|_| Failure::Upstream(error))?;
+                    (file.document, is_last_try) = (successful(answer)?, true);
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Returns the access and the size of a file that can be read in pieces.
+    pub(super) fn shared(&self, file: &File) -> Option<(Access, u64)> {
+        let size = file.document.head.size.filter(|size| *size <= u64::from(MAX_PIECES) * PIECE)?;
+        Some((self.source.access(&file.locator, &file.document)?.by(self.source.caller(&file.credential)), size))
+    }
+
+    /// Begins to read what the header `asked` names, or all of the file if it cannot be resumed. Also returns whether it is a part.
+    async fn open_range(
+        &self,
+        file: &File,
+        access: Access,
+        size: u64,
+        asked: Option<&str>,
+    ) -> Result<(Opened, bool), Failure> {
+        let (range, is_partial) = match Wanted::of(asked, size) {
+            Wanted::Whole => (0..size, false),
+            Wanted::Part(range) => (range, true),
+            Wanted::Unsatisfiable => return Err(Failure::Range { size }),
+        };
+        let (begun, Object(digest)) = (Instant::now(), access.object);
+        self.driver.wake(digest).await;
+        self.driver.agreed_size(access.object, size, &self.source.client.label())?;
+        let pin = self.store.pin(digest, size);
+        let pin = pin.ok_or_else(|| {
+            self.source.client.invalid("states another size for a file that is being read; try again")
+        })?;
+        if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
+            return Err(Failure::Corrupt);
+        }
+        self.driver.admit(&access, size);
+        pin.note_stated(crate::scope::stated(&access.origin, access.object));
+        self.note_name(&file.locator, access.object, size, access.caller.is_none());
+        let (key, credential) = (self.keys.key(&access), file.credential.clone());
+        let whole = range == (0..size) || is_open_ended(asked);
+        let context =
+            Arc::new(FetchContext { key, credential, whole, ..FetchContext::new(access).ok_or(Failure::Path)? });
+        let (mut opened, is_partial) = match self.resume(&pin, &context, range).await? {
+            Some(opened) => (opened, is_partial),
+            None => (self.verified(&pin, &context, 0..size), false),
+        };
+        if opened.first.is_none() {
+            let limit = self.source.timeouts.headers.saturating_sub(begun.elapsed());
+            opened.first = body::first_bytes(&mut opened.reader, limit).await.map_err(Failure::Upstream)?;
+        }
+        Ok((opened, is_partial))
+    }
+
+    fn reader(&self, pin: &Pin, context: &Arc<FetchContext>, range: Range<u64>) -> BlobReader {
+        BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), range, Held::new())
+    }
+
+    /// Opens the end `range` of a file. Its reader begins at the first byte if the file has to be hashed.
+    fn verified(&self, pin: &Pin, context: &Arc<FetchContext>, range: Range<u64>) -> Opened {
+        let is_doubted = range.start > 0 && self.sent.of(&pin.digest()).is_some();
+        let hashed = || ResumeVerifier::new(&self.sent, pin.digest(), range.clone());
+        let reader = match Verification::of_proved(pin).filter(|_| !is_doubted) {
+            Some(sums) => self.reader(pin, context, range.clone()).with(sums),
+            None => match hashed() {
+                Some(verifier) => {
+                    self.reader(pin, context, 0..range.end).with(Verification::Stream(Box::new(verifier)))
+                }
+                None => self.reader(pin, context, range.clone()),
+            },
+        };
+        Opened { range, reader, first: None }
+    }
+
+    /// Opens a range; none if it continues a download whose beginning is wrong, or cannot be hashed before the caller gives up.
+    async fn resume(
+        &self,
+        pin: &Pin,
+        context: &Arc<FetchContext>,
+        range: Range<u64>,
+    ) -> Result<Option<Opened>, Failure> {
+        if !context.whole {
+            return Ok(Some(Opened { reader: self.reader(pin, context, range.clone()), range, first: None }));
+        }
+        let is_wrong = || range.start > 0 && self.sent.of(&pin.digest()).is_some_and(|record| record.is_wrong);
+        if is_wrong() {
+            return Ok(None);
+        }
+        let (mut opened, wanted) = (self.verified(pin, context, range.clone()), range.end - range.start);
+        let end = tokio::time::Instant::now() + self.source.timeouts.headers;
+        while let early @ 1.. = opened.reader.left().saturating_sub(wanted) {
+            // Cached bytes are ready at once, so the timeout alone would never be polled.
+            tokio::task::yield_now().await;
+            match tokio::time::timeout_at(end, opened.reader.next()).await {
+                Ok(Ok(Some(bytes))) if tokio::time::Instant::now() < end => {
+                    opened.first = (bytes.len() as u64 > early).then(|| bytes.slice(early as usize..));
+                }
+                Ok(Err(error)) if !is_wrong() => return Err(Failure::Upstream(error)),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(opened))
+    }
+
+    /// Returns the counters of bytes that are sent to callers.
+    pub(super) fn served(&self) -> Vec<Counter> {
+        let metrics = &self.metrics;
+        vec![
+            metrics.served.clone(),
+            metrics.served_by_source.get_or_create(&NameLabel::new(&self.source.client.name)).clone(),
+        ]
+    }
+
+    /// Sends a caller's read to `url`.
+    pub(super) async fn forward(
+        &self,
+        request: &Request,
+        url: url::Url,
+        credential: &Credential,
+    ) -> Result<reqwest::Response, Failure> {
+        let with =
+            |outgoing: Outgoing, name: HeaderName| outgoing.with(name.clone(), request.headers.get(name).cloned());
+        let outgoing = REQUEST_HEADERS.into_iter().fold(Outgoing::new(request.method.clone(), url), with);
+        Ok(self.source.client.send(outgoing, credential).await?)
+    }
+
+    /// Returns a response of the source as it is, but for its headers. With a `hash` its end is held back unless it matches.
+    pub(super) fn relay(
+        &self,
+        response: reqwest::Response,
+        hash: Option<WholeHash>,
+        permit: OwnedSemaphorePermit,
+    ) -> Response {
+        let mut answer = Response::new(no_body());
+        *answer.status_mut() = response.status();
+        for name in KEPT_HEADERS.map(HeaderName::from_static).into_iter().chain(RESPONSE_HEADERS) {
+            response
+                .headers()
+                .get_all(&name)
+                .iter()
+                .for_each(|value| _ = answer.headers_mut().append(&name, value.clone()));
+        }
+        let counters = [self.served(), vec![self.source.client.received.clone()]].concat();
+        let state = (self.source.client.client.http().body(response), hash, counters, permit);
+        *answer.body_mut() = Body::from_stream(stream::try_unfold(state, async |mut state| {
+            let (body, hash, counters, _) = &mut state;
+            let Some(bytes) = body.next().await.map_err(std::io::Error::other)? else { return Ok(None) };
+            if hash.as_mut().is_some_and(|hash| !hash.update(&bytes)) {
+                tracing::warn!(?hash, "digest mismatch in a file that is passed through: its end is held back");
+                return Err(std::io::Error::other("digest mismatch"));
+            }
+            counters.iter().for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
+            Ok(Some((bytes, state)))
+        }));
+        answer
+    }
+
+    /// Answers GET for a file that is not read in pieces. `head` is the answer to HEAD.
+    pub(super) async fn pass_through(
+        &self,
+        request: &Request,
+        file: &File,
+        head: Response,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Failure> {
+        let resolved = self.source.resolve(&file.locator, &file.credential).await?;
+        let (url, document) = (resolved.url, successful(resolved.document)?);
+        let hash = document.object().zip(document.head.size).and_then(|(object, size)| WholeHash::new(object.0, size));
+        let (asked, size) = (request.header(RANGE), document.head.size.unwrap_or_default());
+        let is_bounded =
+            matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
+        if hash.is_none() {
+            return Ok(self.relay(self.forward(request, url, &file.credential).await?, None, permit));
+        }
+        // A resume gets the whole, because its beginning cannot be checked.
+        let range = request.headers.get(RANGE).cloned().filter(|_| is_bounded);
+        let response =
+            self.source.client.send(Outgoing::new(Method::GET, url).with(RANGE, range), &file.credential).await?;
+        match response.status() {
+            StatusCode::PARTIAL_CONTENT if is_bounded => Ok(self.relay(response, None, permit)),
+            StatusCode::OK if length(response.headers()).is_none_or(|length| length == size) => {
+                Ok(Response::from_parts(head.into_parts().0, self.relay(response, hash, permit).into_body()))
+            }
+            status => Err(self
+                .source
+                .client
+                .invalid(format!("answers GET with {status}, or with another size than HEAD"))
+                .into()),
+        }
+    }
+
+    /// Returns the context and the size of a file that the caller may read.
+    pub(super) async fn admit(
+        &self,
+        locator: &str,
+        credential: &Credential,
+        revalidates: bool,
+    ) -> Result<(FetchContext, u64), Failure> {
+        if path::canonical(locator).as_deref() != Some(locator) {
+            return Err(Failure::Path);
+        }
+        let (document, credential) = match self.source.kind {
+            Kind::HuggingFace => hub::describe(&self.source, locator, credential).await?,
+            _ => (
+                self.source.document(self.source.about_file(locator, credential).revalidated(revalidates)).await?,
+                credential.clone(),
+            ),
+        };
+        let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
+        if file.document.head.size == Some(0) {
+            file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
+        }
+        let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
+        self.driver.wake(access.object.0).await;
+        self.driver.agreed_size(access.object, size, &self.source.client.label())?;
+        self.driver.admit(&access, size);
+        self.note_name(locator, access.object, size, access.caller.is_none());
+        let (key, credential) = (self.keys.key(&access), file.credential);
+        Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
+    }
+
+    /// Records what the operator calls a file: its model, its URL, or its group.
+    pub(super) fn note_name(&self, locator: &str, object: Object, size: u64, is_public: bool) {
+        let name = match (self.source.kind, hub::split(locator)) {
+            (Kind::HuggingFace, Some([repository, revision, _])) => (
+                format!(
+                    "hf://{repository}@{}",
+                    revision.get(..7).filter(|_| revision.len() == 40).unwrap_or(&revision)
+                ),
+                false,
+            ),
+            (Kind::PyPi, _) => (format!("{PACKAGES}{}", self.source.client.name), false),
+            _ if size < MIN_SIZE => (format!("small files of source {}", self.source.client.name), false),
+            _ => (format!("{}{}", self.source.client.url, path::decode(locator)), true),
+        };
+        self.names.note_file(name, object, size, is_public);
+    }
+}
+
+/// Returns a body of which nothing is known, so that no length is stated for it.
+pub(super) fn no_body() -> Body {
+    Body::from_stream(stream::empty::<std::io::Result<Bytes>>())
+}
+
+fn is_about_file(error: &UpstreamError) -> bool {
+    matches!(error, UpstreamError::Refused { .. } | UpstreamError::Invalid { .. })
+}
+
+/// Returns the response with a document.
+pub(super) fn respond(document: &Document) -> Response {
+    let mut answer = Response::new(Body::from(document.body.clone()));
+    *answer.status_mut() = document.status();
+    // A peer's copy may name any header.
+    for name in KEPT_HEADERS.map(HeaderName::from_static).into_iter().chain([WARNING, CONTENT_ENCODING]) {
+        let values = document.head.headers.iter().filter(|(own, _)| *own == name.as_str());
+        for value in values.filter_map(|(_, value)| HeaderValue::try_from(value).ok()) {
+            answer.headers_mut().append(&name, value);
+        }
+    }
+    answer
+}

@@ -1,0 +1,334 @@
+//! Requests to upstreams: other mirrors, then the registry or the source.
+//!
+//! Each upstream has an ordinary registry [`Client`]; this module chooses the credentials. A caller's Authorization
+//! goes only to its registry and to trusted mirrors, and the registry's response to it
+//! is relayed. A caller without one is anonymous, unless the operator lends an account. Link-local addresses are
+//! never contacted, and requests to mirrors list the hops so far.
+
+mod answer;
+pub(crate) mod consent;
+pub(crate) mod files;
+pub(crate) mod hub;
+pub(crate) mod index;
+mod link;
+pub(crate) mod links;
+mod probe;
+mod registry;
+pub(crate) mod source;
+mod spool;
+mod stream;
+mod unlisted;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderValue, Method};
+use nydus_rafs::Digest;
+use nydus_registry::registry::head::{length, no_blob};
+use nydus_scheduler::port::Upstream;
+
+use crate::cache::store::Store;
+use crate::counters::{Metrics, SourceLabel};
+use crate::origin;
+use crate::origin::Origin;
+use crate::origin::error::UpstreamError;
+use crate::settings::Settings;
+use answer::{Payload, partial};
+use link::{Link, Received};
+use links::Links;
+use probe::Probe;
+use registry::Registry;
+use source::Source;
+use spool::{Spool, Spools};
+use stream::Streams;
+
+pub(crate) use answer::Answer;
+
+pub(crate) use probe::Anonymous;
+
+/// Names the registry that a request is for.
+pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
+/// The mirrors that a request has passed, for loop detection.
+pub(crate) const HOPS: &str = "x-shoal-hops";
+
+fn label(via: Upstream) -> SourceLabel {
+    SourceLabel { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
+}
+
+/// A request, independent of the upstream.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Call<'a> {
+    pub(crate) method: Method,
+    /// The configured registry, or source.
+    pub(crate) registry: &'a str,
+    /// The repository, or empty.
+    pub(crate) repo: &'a str,
+    /// Path and query at the registry.
+    pub(crate) path: &'a str,
+    /// The blob at that path, if it is one.
+    pub(crate) blob: Option<Digest>,
+    pub(crate) range: Option<Range<u64>>,
+    pub(crate) accept: Option<&'a HeaderValue>,
+    pub(crate) authorization: Option<&'a HeaderValue>,
+    /// All of it, for a source.
+    pub(crate) credential: Option<&'a origin::Credential>,
+    /// Whether the caller wants the whole blob, which has a longer first-byte timeout.
+    pub(crate) whole: bool,
+    /// Whether to accept the whole blob from a registry that ignores the range.
+    pub(crate) takes_all: bool,
+    /// The blob's size, if known.
+    pub(crate) size: Option<u64>,
+    /// Its answer authorizes the caller.
+    pub(crate) authorizes: bool,
+    /// A mirror must ask its own upstream, whatever it has cached.
+    pub(crate) confirms: bool,
+    /// Without `authorization`, the mirror answers the registry's challenge itself.
+    pub(crate) as_mirror: bool,
+    /// The mirrors that the request came through.
+    pub(crate) hops: &'a [String],
+}
+
+/// Whatever bytes are read from: a registry, a mirror, a hub, an index or a file server.
+trait Remote: Sync {
+    /// Sends `call`, follows its redirects, and returns a successful response.
+    fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>>;
+
+    /// Whether that response is what shows the caller's right, and so must be told from a login page.
+    fn authorizes_by_reads(&self) -> bool;
+}
+
+/// Reads from any upstream as if it served ranges.
+#[derive(Debug)]
+pub(crate) struct Upstreams {
+    links: Links,
+    /// By their names in an origin.
+    sources: BTreeMap<String, Arc<Source>>,
+    /// Timeout of an authorization check at a mirror.
+    mirror_probe: Duration,
+    metrics: Arc<Metrics>,
+    spools: Spools,
+    streams: Streams,
+    /// How long a transfer goes on without a caller or peer.
+    pub(crate) abandon_after: Duration,
+}
+
+impl Upstreams {
+    pub(crate) fn new(
+        settings: &Settings,
+        links: Links,
+        sources: &[Arc<Source>],
+        metrics: Arc<Metrics>,
+        store: Arc<Store>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            links,
+            sources: sources.iter().map(|source| (Origin::upstream_of(&source.client.name), source.clone())).collect(),
+            mirror_probe: settings.timeouts.first_byte_mirror.min(settings.timeouts.headers / 2),
+            metrics,
+            spools: Spools::new(Some(store)),
+            streams: Streams::default(),
+            abandon_after: settings.abandon_after,
+        })
+    }
+
+    pub(crate) fn links(&self) -> &Links {
+        &self.links
+    }
+
+    pub(crate) fn probe(&self) -> Probe<'_> {
+        Probe { upstreams: self }
+    }
+
+    /// Returns how long the first byte of a whole blob may take.
+    pub(crate) fn whole_blob(&self) -> Duration {
+        self.links.whole_blob
+    }
+
+    /// Closes the spools and responses that nothing has used for a while; with `now`, all spools that nothing reads.
+    pub(crate) fn close_idle(&self, now: bool) {
+        self.spools.end_abandoned(self.abandon_after);
+        self.spools.close_idle(now);
+        self.streams.close_idle();
+    }
+
+    /// Lets the running spools of a blob end with their last reader: its callers have left long ago.
+    pub(crate) fn give_up(&self, blob: &Digest) {
+        self.spools.give_up(&blob.to_string());
+    }
+
+    /// Updates the request metrics.
+    pub(crate) fn report(&self) {
+        for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry].into_iter().zip(&self.links.traffic) {
+            let counter = self.metrics.upstream_requests.get_or_create(&label(via));
+            counter.inc_by(traffic.requests().saturating_sub(counter.get()));
+        }
+    }
+
+    /// Sends `call`, follows redirects and returns a successful response. It has only the requested range, even if the
+    /// registry sends the whole blob.
+    pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+        let link = &*self.links.get(via, call.registry)?;
+        let blob = call.blob.filter(|_| call.method == Method::GET);
+        let part = blob.zip(call.range.clone()).map(|(digest, range)| (format!("{} {digest}", link.name), range));
+        if let Some((name, range)) = &part
+            && let Some(whole) =
+                self.spools.find(name).filter(|whole| whole.is_authorized(call.path, call.authorization))
+        {
+            return self.part_of(whole, range.clone(), call).await;
+        }
+        if let Some(part) = part.as_ref().and_then(|(name, range)| self.streams.resume(name, call, range)) {
+            return partial(part.size, part.left.clone(), Payload::Streamed(part.into()), call);
+        }
+        let registry = self.registry(via, link);
+        let remote: &dyn Remote = match self.sources.get(call.registry).filter(|_| via == Upstream::Registry) {
+            Some(source) => source,
+            None => &registry,
+        };
+        let answer = remote.open(call).await.map_err(|error| self.failed(via, link, call.path, error))?;
+        let (status, headers) = (answer.status(), answer.headers().clone());
+        let mut body = link.client.http().body(answer);
+        let is_check = call.authorizes && part.is_some() && remote.authorizes_by_reads();
+        if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
+            let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
+            consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        }
+        let body = Payload::Wire(body);
+        let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+        let answer = Answer { status, headers, via, registry, path, body };
+        match part {
+            Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
+            _ => Ok(answer),
+        }
+    }
+
+    fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {
+        Registry { links: &self.links, via, link }
+    }
+
+    /// Returns the counters of the bytes that come from `link`.
+    fn received(&self, via: Upstream, link: &Link) -> Received {
+        Received(self.metrics.bytes.get_or_create(&label(via)).clone(), link.received.clone())
+    }
+
+    /// Spools a whole blob that was sent instead of `range`.
+    async fn spool(
+        &self,
+        name: &str,
+        range: Range<u64>,
+        answer: Answer,
+        call: &Call<'_>,
+    ) -> Result<Answer, UpstreamError> {
+        let size = length(&answer.headers);
+        let link = &*self.links.get(answer.via, call.registry)?;
+        // A mirror could fill the disk with an endless body.
+        if answer.via != Upstream::Registry && (size.is_none() || size != call.size.or(size)) {
+            return Err(link.invalid("ignored the range, and stated no size or a wrong one"));
+        }
+        if answer.via == Upstream::Registry && !call.takes_all && self.spools.find(name).is_none() {
+            return Ok(answer);
+        }
+        let Payload::Wire(mut body) = answer.body else { return Ok(answer) };
+        let counter = self.received(answer.via, link);
+        let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
+            Ok(spool) => spool,
+            Err(size) => {
+                tracing::debug!(upstream = link.name, path = call.path, size, "range ignored, and no room to spool");
+                let part = self.streams.begin(name, call, &range, (body, size), counter);
+                return partial(size, part.left.clone(), Payload::Streamed(part.into()), call);
+            }
+        };
+        if !is_new
+            && let Some(size) = size
+            && size != whole.size(call.registry).await?
+        {
+            return Err(link.invalid("states another size for a blob that it is sending"));
+        }
+        whole.authorize(call.path, call.authorization);
+        if !is_new {
+            // This answer only showed that the caller may read it, too.
+            drop(body);
+            return self.part_of(whole, range, call).await;
+        }
+        tracing::debug!(upstream = link.name, path = call.path, ?size, "range ignored; spooling the whole blob");
+        let kept = whole.clone();
+        tokio::spawn(async move {
+            let why = loop {
+                let Some(next) = kept.abandoned.run_until_cancelled(body.next()).await else {
+                    break Some("ignored the range, and no caller waited for the whole blob".to_owned());
+                };
+                let bytes = match next {
+                    Ok(Some(bytes)) => bytes,
+                    Ok(None) => break None,
+                    Err(error) => break Some(error.to_string()),
+                };
+                counter.inc_by(bytes.len() as u64);
+                let writing = kept.clone();
+                match tokio::task::spawn_blocking(move || writing.push(&bytes)).await {
+                    Ok(true) => {}
+                    Ok(false) => break Some("ignored the range, and the whole blob cannot be stored".to_owned()),
+                    Err(_) => break Some("this node is shutting down".to_owned()),
+                }
+            };
+            kept.end(why);
+        });
+        self.part_of(whole, range, call).await
+    }
+
+    /// Serves a range of a spooled blob.
+    async fn part_of(&self, whole: Arc<Spool>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+        let size = whole.size(call.registry).await?;
+        let left = range.start..range.end.min(size);
+        partial(size, left.clone(), Payload::Spooled { whole, left }, call)
+    }
+
+    /// Returns the next bytes of a body, or none at its end.
+    pub(crate) async fn next(&self, answer: &mut Answer) -> Result<Option<Bytes>, UpstreamError> {
+        let link = &*self.links.get(answer.via, &answer.registry)?;
+        let body = match &mut answer.body {
+            Payload::Wire(body) => body,
+            Payload::Spooled { whole, left } => {
+                let bytes = whole.next(left.clone(), &answer.registry).await?;
+                left.start += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                return Ok(bytes);
+            }
+            Payload::Streamed(part) => return part.next().await.map_err(|reason| link.invalid(&reason)),
+        };
+        match body.next().await {
+            Ok(Some(bytes)) => {
+                self.received(answer.via, link).inc_by(bytes.len() as u64);
+                Ok(Some(bytes))
+            }
+            Ok(None) => Ok(None),
+            Err(error) => {
+                let error = UpstreamError::of(&link.name, error.into());
+                link.note(&error, &answer.path);
+                Err(error)
+            }
+        }
+    }
+
+    fn failed(&self, via: Upstream, link: &Link, path: &str, error: UpstreamError) -> UpstreamError {
+        self.metrics.upstream_errors.get_or_create(&label(via)).inc();
+        link.note(&error, path);
+        error
+    }
+
+    /// A hung mirror must leave the registry time to authorize a caller before the caller times out.
+    pub(crate) async fn in_time<T>(
+        &self,
+        via: Upstream,
+        call: &Call<'_>,
+        work: impl Future<Output = Result<T, UpstreamError>>,
+    ) -> Result<T, UpstreamError> {
+        if via == Upstream::Registry || !call.authorizes {
+            return work.await;
+        }
+        let (link, limit) = (&*self.links.get(via, call.registry)?, self.mirror_probe);
+        let silent = |_| self.failed(via, link, call.path, UpstreamError::Silent { by: link.name.clone(), limit });
+        tokio::time::timeout(limit, work).await.map_err(silent)?
+    }
+}

@@ -1,0 +1,121 @@
+//! Finds the files of a Hugging Face hub: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and else git's id.
+
+pub(crate) mod route;
+
+use http::header::ETAG;
+use http::{Method, StatusCode};
+use nydus_rafs::Digest;
+use nydus_registry::registry::head::{is_page, length};
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+
+use super::consent::may_be_message;
+use super::source::client::{Outgoing, describe, location};
+use super::source::question::{SourceError, successful};
+use super::source::{Resolved, Source};
+use crate::cache::document::Document;
+use crate::origin::Credential;
+use route::{Place, Route, is_commit};
+
+pub(crate) const COMMIT: &str = "x-repo-commit";
+pub(crate) const ERROR_CODE: &str = "x-error-code";
+pub(crate) const NO_ENTRY: &str = "EntryNotFound";
+/// The query of a whole tree.
+pub(crate) const WHOLE: &str = "recursive=true&expand=false";
+
+pub(crate) fn name(path: &str, query: Option<&str>) -> String {
+    format!("{path}?{}", query.unwrap_or_default())
+}
+
+pub(crate) fn whole_tree_name(root: Place<'_>) -> String {
+    name(&root.api("tree"), Some(WHOLE))
+}
+
+/// Notes that an answer is about a commit, and that a missing entry is an answer like any other.
+pub(crate) fn classify(document: &mut Document, is_commit: bool) {
+    document.head.is_immutable = is_commit;
+    document.head.is_refusal &= document.header(ERROR_CODE) != Some(NO_ENTRY);
+}
+
+/// Returns the locator of a file in the commit that the hub has named.
+pub(crate) fn permanent(place: Place<'_>, document: &Document) -> Option<String> {
+    document.header(COMMIT).filter(|commit| is_commit(commit)).map(|revision| Place { revision, ..place }.locator())
+}
+
+pub(crate) fn object_of(etag: &str) -> Option<Object> {
+    let hash = hex::decode(etag).ok()?;
+    let sha256 =
+        hash[..].try_into().map(|hash| Object(Digest(hash))).ok().filter(|object| object.check() == Check::Sha256);
+    sha256.or_else(|| hash[..].try_into().map(Object::git).ok())
+}
+
+/// Returns the hash and size of a file if this node has its commit's tree from the hub.
+async fn listed(source: &Source, place: Place<'_>, credential: &Credential) -> Option<(String, u64)> {
+    let name = is_commit(place.revision).then(|| whole_tree_name(place.root_at(place.revision)))?;
+    for credential in [credential, &Credential::default()] {
+        if let Some(tree) = source.stored(&name, credential).await
+            && let Some([hash, size]) = tree.row(place.path).as_deref()
+            && object_of(hash).is_some()
+        {
+            return Some(((*hash).to_owned(), size.parse().ok()?));
+        }
+    }
+    None
+}
+
+/// Asks with HEAD: the signature in the redirect of a GET would hold for its range only.
+pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
+    let Route::File(place) = Route::of(locator) else { return Err(SourceError::Route) };
+    let (listed, mut commit, mut etag, mut size) = (listed(source, place, credential).await, None, None, None);
+    let mut states_hash = false;
+    // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
+    let note = |response: &reqwest::Response| {
+        let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        commit = text(COMMIT).or(commit.take());
+        // Without a commit it may be the redirect of a renamed repository, which anyone gets.
+        let (listed_etag, listed_size) = listed.clone().filter(|_| commit.is_some()).unzip();
+        etag = text("x-linked-etag").or(etag.take()).or(listed_etag);
+        states_hash |= text("x-linked-etag").is_some();
+        size = text("x-linked-size").and_then(|size| size.parse().ok()).or(size).or(listed_size);
+        // Any other redirect may lead to a refusal or to a login page.
+        commit.is_some() && states_hash && size.is_some()
+    };
+    let response =
+        source.client.send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note).await?;
+    let (mut document, target) = (describe(&response), location(&response));
+    // A file of a repository may be a web page, but then the hub describes it.
+    let is_described = document.header(COMMIT).is_some() || (commit.is_some() && states_hash);
+    if !is_described && response.status().is_success() {
+        let stated = length(response.headers());
+        if is_page(response.headers())
+            || (commit.is_none() && may_be_message(response.headers()))
+            || size.zip(stated).is_some_and(|(size, stated)| size != stated)
+        {
+            let reason = "answers with a web page or another size in place of the file; is its `url` that of a hub?";
+            return Err(source.client.invalid(reason).into());
+        }
+    }
+    let commit = document.header(COMMIT).map(str::to_owned).or(commit);
+    if target.is_some() {
+        document = Document::default();
+        document.head.status = StatusCode::OK.as_u16();
+    }
+    document.set_header(COMMIT, commit);
+    let url = target.unwrap_or_else(|| response.url().clone());
+    if document.status().is_success() {
+        let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let etag = etag.or_else(|| text("x-linked-etag")).or_else(|| text(ETAG.as_str())).unwrap_or_default();
+        let etag = etag.trim_start_matches("W/").trim_matches('"');
+        let no_hash = || source.client.invalid("states no sha256 or git id for the file; is its `url` that of a hub?");
+        document.head.object = Some(object_of(etag).ok_or_else(no_hash)?.0.0);
+        document.set_header(ETAG.as_str(), Some(format!("\"{etag}\"")));
+        let size = size.or_else(|| text("x-linked-size")?.parse().ok());
+        let size = match size.or(length(response.headers()).filter(|length| *length > 0)) {
+            None => successful(source.client.probe(&url, credential).await?)?.head.size,
+            size => size,
+        };
+        document.head.size = Some(size.ok_or_else(|| source.client.invalid("states no size for the file"))?);
+    }
+    classify(&mut document, is_commit(place.revision));
+    Ok(Resolved { permanent: permanent(place, &document).filter(|_| !document.head.is_refusal), document, url })
+}

@@ -1,0 +1,159 @@
+//! Finds the files of a Python package index in the pages of their projects.
+
+mod html;
+pub(crate) mod name;
+pub(crate) mod page;
+
+use std::sync::Arc;
+
+use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, WARNING};
+use http::{Method, StatusCode};
+use nydus_rafs::{Algorithm, Digest};
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::Check;
+use url::Url;
+
+use super::consent::{MAX_MESSAGE, is_message_type};
+use super::source::client::{Outgoing, describe};
+use super::source::question::{Question, SourceError, successful};
+use super::source::{Resolved, Source, path};
+use crate::cache::document::{Document, Head};
+use crate::origin::Credential;
+use crate::origin::error::UpstreamError;
+use page::Format;
+
+/// The header of a page's document with the index's own ETag.
+const ORIGIN_ETAG: &str = "origin-etag";
+
+/// The empty project is the list of all projects.
+pub(crate) fn about_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
+    let (own, project, theirs) = (source.clone(), project.to_owned(), credential.clone());
+    Question::new(format!("page {project} {format:?}"), credential, move |before| async move {
+        let url = own.url(format!("{project}/").trim_start_matches('/'), None);
+        let request = Outgoing::new(Method::GET, url).with(ACCEPT, Some(format.accept()));
+        let request = request.with(IF_NONE_MATCH, before.as_ref().and_then(|before| before.header_value(ORIGIN_ETAG)));
+        let received = own.client.receive(request, &theirs).await?;
+        let mut document = received.document;
+        match (document.status(), before) {
+            (StatusCode::NOT_MODIFIED, Some(before)) => return Ok(before),
+            (StatusCode::OK, _) => {}
+            _ if document.head.is_refusal => return Ok(document),
+            (status, _) => {
+                return Err(own.client.invalid(format!("answers a request for a page with {status}")).into());
+            }
+        }
+        let (sent, body) = (Format::of(document.header(CONTENT_TYPE.as_str())), document.body.clone());
+        let rewrite = move || page::rewrite(&body, sent, &received.url, &project);
+        let page = tokio::task::spawn_blocking(rewrite).await.unwrap_or_else(|error| Err(error.to_string()));
+        let page = page.map_err(|reason| own.client.invalid(reason))?;
+        (document.body, document.table) = (page.body.into(), page.table.into());
+        document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
+        document.set_header(ETAG.as_str(), Some(format!("\"{}\"", hex::encode(&document.sum()[..16]))));
+        Ok(document)
+    })
+}
+
+/// Returns the address and the hash that a project's page gives for a file, or else the refusal.
+async fn find(
+    source: &Arc<Source>,
+    locator: &str,
+    credential: &Credential,
+) -> Result<Result<(Url, String), Document>, SourceError> {
+    let (named, address) = name::split_locator(locator);
+    let of_metadata = address.strip_suffix(".metadata");
+    let in_page = |page: &Document| {
+        let (row, column, suffix) =
+            page.row(address).map(|row| (row, 1, "")).or_else(|| Some((page.row(of_metadata?)?, 2, ".metadata")))?;
+        let mut url = Url::parse(row.first()?).ok()?;
+        url.set_path(&format!("{}{suffix}", url.path()));
+        Some((url, (*row.get(column)?).to_owned()))
+    };
+    for project in named.map_or_else(|| name::projects_of(&path::decode(address)), |project| vec![project]) {
+        // The link may be from a newer page, which another node has.
+        for revalidates in [false, true] {
+            // With a peer's page this node could be made to attest another file.
+            let question =
+                about_page(source, &project, Format::Json, credential).revalidated(revalidates).without_peers();
+            let page = source.document(question).await?;
+            match in_page(&page) {
+                Some(found) => return Ok(Ok(found)),
+                None if page.status() == StatusCode::NOT_FOUND => break,
+                None if page.head.is_refusal => return Ok(Err(page)),
+                None if page.header(WARNING.as_str()).is_some() => {
+                    return Err(source
+                        .client
+                        .invalid("is unavailable, and its last page does not list the file")
+                        .into());
+                }
+                None => {}
+            }
+        }
+    }
+    let head = Head { status: StatusCode::NOT_FOUND.as_u16(), is_refusal: true, ..Head::default() };
+    Ok(Err(Document {
+        head,
+        body: "nydus-p2p: no page of this index links to the file\n".into(),
+        ..Document::default()
+    }))
+}
+
+pub(crate) async fn resolve(
+    source: &Arc<Source>,
+    locator: &str,
+    credential: &Credential,
+) -> Result<Resolved, SourceError> {
+    let (url, hash) = match find(source, locator, credential).await? {
+        Ok(found) => found,
+        Err(document) => return Ok(Resolved { document, url: source.client.url.clone(), permanent: None }),
+    };
+    // A listing grants nothing.
+    let mut document = source.client.probe(&url, credential).await?;
+    if locator.ends_with("gz") {
+        // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
+        document.set_header(CONTENT_ENCODING.as_str(), None);
+    }
+    match hash.parse().ok().map(Object).filter(|object| object.check() == Check::Sha256) {
+        // The hash is that of the decoded bytes, which the client checks.
+        _ if document.header(CONTENT_ENCODING.as_str()).is_some_and(|encoding| encoding != "identity") => {}
+        Some(Object(digest)) if is_message(source, &url, credential, &document, digest).await? => {}
+        Some(Object(digest)) if document.head.size.is_some() => {
+            (document.head.object, document.head.is_immutable) = (Some(digest.0), true);
+            document.set_header(ETAG.as_str(), Some(format!("\"{digest}\"")));
+        }
+        _ => source.name_by_etag(&mut document, locator),
+    }
+    Ok(Resolved { document, url, permanent: None })
+}
+
+/// Whether the host has a short text in place of the file, such as a request to log in. That is passed through, and opens nothing.
+async fn is_message(
+    source: &Source,
+    url: &Url,
+    credential: &Credential,
+    document: &Document,
+    sha256: Digest,
+) -> Result<bool, SourceError> {
+    let is_text = document.header(CONTENT_TYPE.as_str()).is_some_and(is_message_type);
+    if !is_text || document.head.size.is_none_or(|size| size > MAX_MESSAGE as u64) {
+        return Ok(false);
+    }
+    let response = source.client.send(Outgoing::new(Method::GET, url.clone()), credential).await?;
+    successful(describe(&response))?;
+    let mut body = source.client.client.http().body(response);
+    let text = body.peek(MAX_MESSAGE).await.map_err(|error| UpstreamError::of(&source.client.label(), error.into()))?;
+    source.client.received.inc_by(text.map_or(0, |text| text.len() as u64));
+    Ok(text.is_none_or(|text| Algorithm::Sha256.digest(text) != sha256))
+}
+
+/// For fuzzing only.
+pub(crate) fn read_page(bytes: &[u8]) {
+    let url = Url::parse("https://index.example/simple/a/").expect("a URL");
+    for (format, project) in [(Format::Json, "a"), (Format::Html, "a"), (Format::Html, "")] {
+        let Ok(page) = page::rewrite(bytes, format, &url, project) else { continue };
+        assert!(page.table.lines().all(|line| line.split('\t').count() == 4), "a link has broken the table");
+        assert!(
+            format == Format::Html || page::rewrite(&page.body, format, &url, project).is_ok(),
+            "the written page is malformed"
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! The clients of all configured upstreams.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nydus_registry::credentials::Credential;
+use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::registry::{Client, ClientOptions, Scheme, Traffic};
+use nydus_scheduler::port::Upstream;
+
+use super::link::Link;
+use super::unlisted::Unlisted;
+use crate::counters::{Metrics, NameLabel};
+use crate::origin::Origin;
+use crate::origin::error::UpstreamError;
+use crate::settings::{ANY_REGISTRY, PrepareError, Settings, canonical};
+
+/// The least timeout for the headers of a source: an index may be a cache that fetches a file before it answers.
+const FIRST_BYTE: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct Links {
+    /// Identifies this mirror in hop lists.
+    pub(super) id: String,
+    mirrors: Vec<Arc<Link>>,
+    /// Registries and sources, by their names in an origin.
+    registries: BTreeMap<String, Arc<Link>>,
+    unlisted: Option<Unlisted>,
+    /// URL scheme by registry name.
+    pub(super) schemes: BTreeMap<String, &'static str>,
+    /// Request counts for mirrors and for registries.
+    pub(super) traffic: [Arc<Traffic>; 2],
+    /// The names of the registries by host and port.
+    places: BTreeMap<(String, u16), String>,
+    /// How long the first byte of a whole blob may take.
+    pub(super) whole_blob: Duration,
+}
+
+impl Links {
+    /// Makes clients for what `settings` names; opens no connection. `id` identifies this mirror in hop lists.
+    pub(crate) fn new(settings: &Settings, id: String, metrics: &Metrics) -> Result<Self, PrepareError> {
+        let times = &settings.timeouts;
+        let traffic: [Arc<Traffic>; 2] = Default::default();
+        let limits = |first_byte| Timeouts { connect: times.connect, first_byte, stall: times.stall };
+        let pools = Pools::default();
+        let client = |name: &str, url: &url::Url, options: ClientOptions| {
+            let scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
+            let options = ClientOptions { scheme, reach: Reach::NotLinkLocal, pools: pools.clone(), ..options };
+            let client = Client::new(&authority(url), options);
+            client.map_err(|source| PrepareError::Client { of: name.to_owned(), source })
+        };
+        let mut mirrors = Vec::new();
+        for mirror in &settings.mirrors {
+            let name = mirror.url.origin().ascii_serialization();
+            let first_byte = times.first_byte_mirror;
+            let options = ClientOptions {
+                tls: Tls { skip_verify: mirror.skip_verify, ca_cert_files: mirror.ca_files.clone() },
+                // Shorter than the callers' timeout, so that there is time for the registry.
+                timeouts: Timeouts { stall: times.stall.min(first_byte), ..limits(first_byte) },
+                proxy: Proxy::Direct,
+                traffic: traffic[0].clone(),
+                ..ClientOptions::default()
+            };
+            let client = client(&name, &mirror.url, options)?;
+            mirrors.push(Link::new(name, client, mirror.trusted, false).into());
+        }
+        let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut unlisted = None;
+        for registry in &settings.registries {
+            let name = registry.name.clone();
+            let credential = match &registry.lend {
+                Some(account) => account.credential().map_err(|source| PrepareError::Password {
+                    of: name.clone(),
+                    path: account.password_file.clone(),
+                    source,
+                })?,
+                None => Credential::Anonymous,
+            };
+            let options = ClientOptions {
+                tls: Tls { skip_verify: registry.skip_verify, ca_cert_files: registry.ca_files.clone() },
+                timeouts: limits(times.first_byte_registry),
+                proxy: Proxy::Environment,
+                credential,
+                traffic: traffic[1].clone(),
+                ..ClientOptions::default()
+            };
+            if name == ANY_REGISTRY {
+                unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
+                continue;
+            }
+            let Some(url) = &registry.url else { continue };
+            let link = Link::new(name.clone(), client(&name, url, options)?, true, registry.lend.is_some());
+            schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
+            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+            places.extend(place.map(|place| (place, name.clone())));
+            registries.insert(name, link.into());
+        }
+        for source in &settings.sources {
+            let Ok(url) = source.url() else { continue };
+            let options = ClientOptions {
+                tls: Tls { skip_verify: source.skip_verify, ca_cert_files: source.ca_files.clone() },
+                timeouts: limits(times.first_byte_registry.max(FIRST_BYTE)),
+                ..ClientOptions::default()
+            };
+            let name = format!("source {}", source.name);
+            let mut link = Link::new(name.clone(), client(&name, &url, options)?, true, false);
+            link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
+            // A client with `http_proxy` mostly has `https_proxy` too.
+            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+            // A tunnel reaches all of a host.
+            if let Some(place) =
+                place.filter(|_| url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty())
+            {
+                places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
+            }
+            registries.insert(Origin::upstream_of(&source.name), link.into());
+        }
+        Ok(Self { id, mirrors, registries, unlisted, schemes, traffic, places, whole_blob: times.whole_blob })
+    }
+
+    /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.
+    pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Upstream> + '_ {
+        let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_unreachable();
+        self.mirrors
+            .iter()
+            .enumerate()
+            .filter(move |(_, link)| counts(link))
+            .map(|(number, _)| Upstream::Mirror(number))
+    }
+
+    pub(crate) fn has_mirrors(&self) -> bool {
+        !self.mirrors.is_empty()
+    }
+
+    /// Returns the client of the configured registry that has the host and port of `url` as its name or address.
+    pub(crate) fn client_at(&self, url: &url::Url) -> Option<&Http> {
+        let (host, port) = (url.host_str()?, url.port_or_known_default()?);
+        let names = [authority(url), format!("{host}:{port}")].map(|name| canonical(&name));
+        let mut names = names.iter().chain(self.places.get(&(host.to_owned(), port)));
+        names.find_map(|name| Some(self.registries.get(name)?.client.http()))
+    }
+
+    /// Returns the name of `via` for logs.
+    pub(crate) fn name<'a>(&'a self, via: Upstream, registry: &'a str) -> &'a str {
+        match via {
+            Upstream::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
+            Upstream::Registry => self.registries.get(registry).map_or(registry, |link| &link.name),
+        }
+    }
+
+    /// Describes the recent failures of the configured upstreams.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.mirrors.iter().chain(self.registries.values()).filter_map(|link| link.problem())
+    }
+
+    pub(super) fn get(&self, via: Upstream, registry: &str) -> Result<Arc<Link>, UpstreamError> {
+        let link = match via {
+            Upstream::Mirror(number) => self.mirrors.get(number),
+            Upstream::Registry => self.registries.get(registry),
+        };
+        match (link, &self.unlisted) {
+            (Some(link), _) => Ok(link.clone()),
+            (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
+            (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
+        }
+    }
+
+    /// Returns the client of a configured registry, and whether it has a lent account.
+    pub(crate) fn registry_client(&self, name: &str) -> Option<(Client, bool)> {
+        self.get(Upstream::Registry, name).ok().map(|link| (link.client.clone(), link.lends))
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads by the registry protocol, from a registry or from another mirror.
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
+use http::{HeaderName, HeaderValue, Method};
+use nydus_registry::registry::head::CONFIRM;
+use nydus_registry::registry::{Access, AuthIdentity, RegistryError};
+use nydus_scheduler::port::Upstream;
+
+use super::link::Link;
+use super::links::Links;
+use super::{Call, HOPS, REGISTRY, Remote};
+use crate::origin::error::UpstreamError;
+
+pub(super) struct Registry<'l> {
+    pub(super) links: &'l Links,
+    pub(super) via: Upstream,
+    pub(super) link: &'l Link,
+}
+
+impl Remote for Registry<'_> {
+    fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
+        async move {
+            let answer = match self.request(call).await {
+                Ok(request) if call.blob.is_some() && call.method == Method::GET => {
+                    self.link.client.fetch(&request).await
+                }
+                Ok(request) => self.follow(&request).await,
+                Err(error) => Err(error),
+            };
+            answer.map_err(|error| UpstreamError::of(&self.link.name, error))
+        }
+        .boxed()
+    }
+
+    fn authorizes_by_reads(&self) -> bool {
+        true
+    }
+}
+
+impl Registry<'_> {
+    pub(super) async fn follow(
+        &self,
+
+        request: &nydus_registry::registry::Call<'_>,
+    ) -> Result<reqwest::Response, RegistryError> {
+        let answer = self.link.client.call(request).await?;
+        let answer = self.link.client.follow(request, answer).await?;
+        if answer.status().is_success() {
+            Ok(answer)
+        } else {
+            Err(self.link.client.refusal(&request.method, answer).await)
+        }
+    }
+
+    /// Builds the request for `call`.
+    pub(super) async fn request<'c>(
+        &self,
+
+        call: &Call<'c>,
+    ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
+        let url = self.link.client.url(call.path.trim_start_matches('/')).await?;
+        let mut request = nydus_registry::registry::Call::new(call.method.clone(), url, call.repo, Access::Pull);
+        let mut put = |name: HeaderName, value: String| {
+            if let Ok(value) = value.parse() {
+                request.headers.insert(name, value);
+            }
+        };
+        put(ACCEPT_ENCODING, "identity".to_owned());
+        if let Some(range) = &call.range {
+            put(RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
+        }
+        if let Some(accept) = call.accept {
+            request.headers.insert(ACCEPT, accept.clone());
+        }
+        request.patience = (call.whole && self.via == Upstream::Registry).then_some(self.links.whole_blob);
+        request.revalidate = call.authorizes;
+        request.who = match call.authorization {
+            None if self.link.lends || call.as_mirror => AuthIdentity::Ours,
+            theirs => AuthIdentity::Caller(theirs.filter(|_| self.link.trusted).cloned()),
+        };
+        if let Upstream::Mirror(_) = self.via {
+            let scheme = self.links.schemes.get(call.registry).copied().unwrap_or("https");
+            let hops: Vec<&str> = call.hops.iter().map(String::as_str).chain([self.links.id.as_str()]).collect();
+            for (name, value) in [(REGISTRY, format!("{scheme}://{}", call.registry)), (HOPS, hops.join(", "))] {
+                if let Ok(value) = value.parse() {
+                    request.own_headers.insert(name, value);
+                }
+            }
+            if call.confirms {
+                request.own_headers.insert(CONFIRM, HeaderValue::from_static("?"));
+            }
+        }
+        Ok(request)
+    }
+}

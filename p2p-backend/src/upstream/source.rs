@@ -1,0 +1,497 @@
+//! One source: a hub, an index or a file server. It finds documents, and reads files for callers and peers.
+//!
+//! A document is a fresh copy, else the source's answer, else during an outage an older copy or a peer's. Each node asks the source itself,
+//! so that no peer chooses what a name means. A private document belongs to one caller on one node.
+
+pub(crate) mod client;
+pub(crate) mod path;
+pub(crate) mod question;
+mod s3;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared, WeakShared};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE, WARNING};
+use http::{HeaderValue, Method, StatusCode};
+use nydus_rafs::Digest;
+use nydus_registry::listener::Share;
+use nydus_registry::registry::head::is_page_type;
+use nydus_scheduler::port::{Caller, Upstream};
+use nydus_scheduler::wire::MAX_ORIGIN;
+use nydus_scheduler::{Access, AuthKeys, Object};
+use url::Url;
+
+use super::link::Link;
+use super::links::Links;
+use super::{Call, Remote, files, hub, index};
+use crate::cache::document::{Document, LOCATOR, seconds_since_1970};
+use crate::cache::lock;
+use crate::counters::{DocumentLabels, Metrics, NameLabel};
+use crate::documents::Documents;
+use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, Origin};
+use crate::scope::Scopes;
+use crate::settings::source::{Kind, SourceConfig};
+use crate::settings::{AuthTtl, PrepareError, Settings, TimeLimits};
+use crate::tasks::{Tasks, abandoned};
+use client::{Outgoing, SourceClient};
+use question::{Outcome, Question, SourceError};
+
+/// How long a document that may change is fresh.
+const FRESH: Duration = Duration::from_secs(30);
+/// For this long after a source was too slow, copies are used at once while it is asked in the background.
+const SILENCE: Duration = Duration::from_secs(15);
+/// Requests to such a source that may hang at once, for documents of which there is a copy.
+const MAX_PROBES: usize = 32;
+/// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers that have left.
+const OUTLIVING: Share = Share { one_in: 32, most: 256 };
+/// Beyond this many targets all are dropped, which costs a request for each file that is being read.
+const MAX_TARGETS: usize = 16_384;
+/// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
+const REPLICA_TRIES: u32 = 10;
+
+pub(crate) struct Source {
+    pub(crate) kind: Kind,
+    pub(crate) client: SourceClient,
+    pub(crate) timeouts: TimeLimits,
+    link: Arc<Link>,
+    shared: Facilities,
+    rights: AuthTtl,
+    offline: Duration,
+    abandon_after: Duration,
+    flights: Flights,
+    /// By the key of the file's document. They may be signed, and so stay in memory.
+    targets: Mutex<HashMap<Digest, Target>>,
+}
+
+type Flight = Shared<BoxFuture<'static, Outcome>>;
+
+/// The running requests of a source.
+#[derive(Default)]
+struct Flights {
+    by_key: Mutex<HashMap<Digest, WeakShared<BoxFuture<'static, Outcome>>>>,
+    silent_until: Mutex<Option<Instant>>,
+}
+
+/// A range of a file of a source.
+#[derive(Debug)]
+struct FileRead {
+    object: Object,
+    /// A peer may have named it, so it may be malformed, or that of another object.
+    locator: String,
+    credential: Credential,
+    range: Range<u64>,
+}
+
+/// What all sources of a node use.
+#[derive(Clone)]
+pub(crate) struct Facilities {
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) scopes: Arc<Scopes>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tasks: Tasks,
+    pub(crate) keys: AuthKeys,
+}
+
+/// What a source says about a locator.
+pub(crate) struct Resolved {
+    /// The file's headers, object and size, or the refusal.
+    pub(crate) document: Document,
+    /// Where its bytes are read.
+    pub(crate) url: Url,
+    /// Another locator of the file, whose content never changes.
+    pub(crate) permanent: Option<String>,
+}
+
+#[derive(Clone)]
+struct Target {
+    object: Object,
+    url: Url,
+    /// Each response must have it, if the object has no check.
+    etag: Option<HeaderValue>,
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Source").field("name", &self.client.name).finish_non_exhaustive()
+    }
+}
+
+pub(crate) fn file_name(locator: &str) -> String {
+    format!("file {locator}")
+}
+
+impl Source {
+    /// Blocks briefly.
+    pub(crate) fn new(
+        entry: &SourceConfig,
+        settings: &Settings,
+        links: &Links,
+        shared: &Facilities,
+    ) -> Result<Arc<Self>, PrepareError> {
+        let link = links.get(Upstream::Registry, &Origin::upstream_of(&entry.name)).expect("every source has a link");
+        let received = shared.metrics.fetched.get_or_create(&NameLabel::new(&entry.name)).clone();
+        let url = entry.url().expect("it was checked when the configuration was loaded");
+        Ok(Arc::new(Self {
+            kind: entry.kind,
+            client: SourceClient::new(entry, url, link.client.clone(), received)?,
+            timeouts: settings.timeouts.clone(),
+            link,
+            shared: shared.clone(),
+            rights: settings.rights,
+            offline: entry.offline,
+            abandon_after: settings.abandon_after,
+            flights: Flights::default(),
+            targets: Mutex::default(),
+        }))
+    }
+
+    /// Returns the URL of a canonical path.
+    pub(crate) fn url(&self, path: &str, query: Option<&str>) -> Url {
+        let mut url = path::below(&self.client.url, path);
+        url.set_query(query);
+        url
+    }
+
+    /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it opens is public.
+    pub(crate) fn caller(&self, credential: &Credential) -> Caller {
+        let Credential { authorization, query, is_lent, .. } = credential;
+        let (header, query) = (authorization.as_ref().map(HeaderValue::as_bytes), query.as_deref().map(str::as_bytes));
+        // A header has no line break.
+        let parts = [header.unwrap_or_default(), query.unwrap_or_default(), &[u8::from(*is_lent)]];
+        (header.is_some() || query.is_some() || *is_lent).then(|| self.shared.keys.caller(&parts.join(&b'\n')))
+    }
+
+    /// Returns the anonymous access to the file that a document describes; none if it is not read in pieces.
+    pub(crate) fn access(&self, locator: &str, document: &Document) -> Option<Access> {
+        // The hash of a package is from the index, and its host may have shown a login page.
+        let is_page = self.kind == Kind::PyPi && document.header(CONTENT_TYPE.as_str()).is_some_and(is_page_type);
+        let origin = Origin::Source { name: &self.client.name, locator }.to_string();
+        let stated = document.object().filter(|_| !is_page && origin.len() <= MAX_ORIGIN)?;
+        Some(self.shared.scopes.access(&origin, stated))
+    }
+
+    /// Names a file that has no hash by its strong ETag, if it has one. `identity` is what selects it at the source.
+    pub(crate) fn name_by_etag(&self, document: &mut Document, identity: &str) {
+        let etag = document.header(ETAG.as_str()).filter(|etag| !etag.is_empty() && !etag.starts_with("W/"));
+        let describe = |(etag, size)| format!("{}\n{}\n{identity}\n{etag}\n{size}", self.client.name, self.client.url);
+        document.head.object =
+            etag.zip(document.head.size).map(|both| Object::unchecked(describe(both).as_bytes()).0.0);
+    }
+
+    /// Asks the source about a locator, which may be a peer's.
+    pub(crate) async fn resolve(
+        self: &Arc<Self>,
+        locator: &str,
+        credential: &Credential,
+    ) -> Result<Resolved, SourceError> {
+        match self.kind {
+            _ if path::canonical(locator).as_deref() != Some(locator) => Err(SourceError::Path),
+            Kind::HuggingFace => hub::resolve(self, locator, credential).await,
+            Kind::PyPi => index::resolve(self, locator, credential).await,
+            Kind::Files => files::resolve(self, locator, credential).await,
+        }
+    }
+
+    /// Returns the question about the file at a locator, whose answer also notes where the file is read.
+    pub(crate) fn about_file(self: &Arc<Self>, locator: &str, credential: &Credential) -> Question {
+        let (own, asked, theirs) = (self.clone(), locator.to_owned(), credential.clone());
+        Question::new(file_name(locator), credential, move |_| async move {
+            let Resolved { mut document, url, permanent } = own.resolve(&asked, &theirs).await?;
+            document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
+            let permanent = permanent.filter(|permanent| *permanent != asked && !document.is_failure());
+            let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| !object.has_hash());
+            let access = own.access(permanent.as_ref().unwrap_or(&asked), &document);
+            let target = access.map(|Access { object, .. }| Target { object, url, etag: etag(object) });
+            for locator in permanent.iter().chain([&asked]) {
+                own.set_target(own.key(&file_name(locator), &theirs), target.clone());
+            }
+            if let Some(locator) = permanent {
+                let (key, mut copy) = (own.key(&file_name(&locator), &theirs), document.clone());
+                copy.head.is_immutable = true;
+                own.keep(key, &theirs, copy, own.shared.documents.get(key).await.as_ref()).await;
+            }
+            Ok(document)
+        })
+    }
+
+    fn set_target(&self, key: Digest, target: Option<Target>) {
+        let mut targets = lock(&self.targets);
+        targets.remove(&key);
+        if targets.len() >= MAX_TARGETS {
+            targets.clear();
+        }
+        targets.extend(target.map(|target| (key, target)));
+    }
+
+    fn target(&self, key: &Digest, object: Object) -> Option<Target> {
+        lock(&self.targets).get(key).filter(|target| target.object == object).cloned()
+    }
+
+    fn refused(&self, status: StatusCode) -> UpstreamError {
+        UpstreamError::Refused { by: self.client.label(), status, challenges: Vec::new(), body: Bytes::new() }
+    }
+
+    /// Asks the source where the object is. A file that has another object by now counts as missing.
+    async fn locate(self: &Arc<Self>, key: Digest, read: &FileRead) -> Result<Target, UpstreamError> {
+        let before = self.shared.documents.get(key).await;
+        let answer = match before {
+            // Peers ask for each group of a private file.
+            Some(refusal) if refusal.head.is_refusal && self.is_fresh(&refusal) => Ok(refusal),
+            before => self.flight(key, self.about_file(&read.locator, &read.credential), before).await,
+        };
+        let by = self.client.label();
+        match answer {
+            Ok(document) if document.head.is_refusal => Err(self.refused(document.status())),
+            Ok(_) => self.target(&key, read.object).ok_or_else(|| self.refused(StatusCode::NOT_FOUND)),
+            Err(SourceError::Answer(document)) => Err(match document.status() {
+                StatusCode::TOO_MANY_REQUESTS => {
+                    let seconds = document.header("retry-after").and_then(|seconds| seconds.parse::<u16>().ok());
+                    let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+                    UpstreamError::Busy { by, retry_after, body: document.body }
+                }
+                status => UpstreamError::Broken { by, status, body: document.body },
+            }),
+            Err(SourceError::Upstream(error)) => Err(UpstreamError::clone(&error)),
+            Err(_) => Err(self.refused(StatusCode::NOT_FOUND)),
+        }
+    }
+
+    async fn read_at(&self, target: Target, read: &FileRead) -> Result<reqwest::Response, UpstreamError> {
+        let range = format!("bytes={}-{}", read.range.start, read.range.end.saturating_sub(1)).parse().ok();
+        let request = Outgoing::new(Method::GET, target.url).with(RANGE, range).with(IF_MATCH, target.etag.clone());
+        let mut tries = 1..REPLICA_TRIES;
+        let mut response = loop {
+            let response = self.client.send(request.clone(), &read.credential).await?;
+            // A server may ignore If-Match.
+            let is_other = target.etag.as_ref().is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
+            if !(response.status() == StatusCode::PRECONDITION_FAILED || (response.status().is_success() && is_other)) {
+                break response;
+            }
+            tries.next().ok_or_else(|| self.refused(StatusCode::NOT_FOUND))?;
+        };
+        let status = response.status();
+        if !status.is_success() {
+            return Err(UpstreamError::of(
+                &self.client.label(),
+                self.client.client.refusal(&Method::GET, response).await,
+            ));
+        }
+        // Unlike a blob, a file may be a web page, or stored with an encoding. Its hash or ETag vouches for it.
+        response.headers_mut().remove(CONTENT_TYPE);
+        response.headers_mut().remove(CONTENT_ENCODING);
+        Ok(response)
+    }
+
+    /// The key of a public document is the same on all nodes.
+    pub(crate) fn key(&self, name: &str, credential: &Credential) -> Digest {
+        let text = format!("{}\n{}\n{name}", self.client.name, self.client.url);
+        Digest(blake3::keyed_hash(&self.caller(credential).unwrap_or_default(), text.as_bytes()).into())
+    }
+
+    /// How long the source's word about a caller's rights holds.
+    fn grant(&self, document: &Document) -> Duration {
+        if document.head.is_public { self.rights.public } else { self.rights.grant }
+    }
+
+    pub(crate) fn is_fresh(&self, document: &Document) -> bool {
+        let lasts = if document.head.is_immutable && !document.head.is_refusal { Duration::MAX } else { FRESH };
+        self.is_consent(document) && document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
+    }
+
+    /// A hub's word about a file outlasts its request only with a commit. An earlier release has also stored other redirects, and login pages.
+    fn is_consent(&self, document: &Document) -> bool {
+        self.kind != Kind::HuggingFace || document.head.object.is_none() || document.header(hub::COMMIT).is_some()
+    }
+
+    fn serves_outage(&self, document: &Document) -> bool {
+        let lasts = if document.head.is_public { self.offline } else { self.rights.grant + self.rights.grace };
+        self.is_consent(document) && !document.head.is_refusal && document.age().unwrap_or_default() < lasts
+    }
+
+    /// Returns a document or the source's refusal. The source's failure is an error.
+    pub(crate) async fn document(self: &Arc<Self>, question: Question) -> Outcome {
+        self.document_or(question, async { None }).await
+    }
+
+    /// The same, with a last resort for an outage.
+    pub(crate) async fn document_or(
+        self: &Arc<Self>,
+        question: Question,
+        derived: impl Future<Output = Option<Document>>,
+    ) -> Outcome {
+        let key = self.key(&question.name, &question.credential);
+        let own = self.shared.documents.get(key).await;
+        let is_lasting = |own: &Document| own.head.is_immutable && !own.head.is_refusal;
+        if let Some(own) = own.as_ref().filter(|own| self.is_fresh(own) && (is_lasting(own) || !question.revalidates)) {
+            self.count("cache");
+            return Ok(own.clone());
+        }
+        let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
+        let is_silent = lock(&self.flights.silent_until).is_some_and(|until| Instant::now() < until);
+        let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
+        let (before, mut question) = (own.clone(), Some(question));
+        let flight = question.take_if(|_| asks_at_once).map(|question| self.flight(key, question, before.clone()));
+        if let Some(flight) = flight.clone().filter(|_| !is_silent) {
+            match tokio::time::timeout(self.timeouts.headers, flight).await {
+                Ok(Ok(document)) => return Ok(document),
+                Ok(Err(_)) => {}
+                Err(_) => *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE),
+            }
+        }
+        let is_refused = own.as_ref().is_some_and(|own| own.head.is_refusal);
+        let copy = match self.copy_among(key, own, takes_peers).await {
+            None if !is_refused => derived.await,
+            copy => copy,
+        };
+        let is_answered = flight.as_ref().and_then(Shared::peek).is_some_and(Result::is_ok);
+        if let Some(mut copy) = copy.filter(|_| !is_answered) {
+            let warning = "110 - \"the source is unavailable; this is an earlier answer\"";
+            copy.set_header(WARNING.as_str(), Some(warning.into()));
+            return Ok(copy);
+        }
+        let flight = flight.or_else(|| Some(self.flight(key, question?, before)));
+        flight.expect("the question was either asked or kept").await
+    }
+
+    /// The same as [`Self::own_copy`], by the name of the document.
+    pub(crate) async fn stored(&self, name: &str, credential: &Credential) -> Option<Document> {
+        self.shared.documents.get(self.key(name, credential)).await
+    }
+
+    /// Returns what the source has last answered this node, however old.
+    pub(crate) async fn own_copy(&self, question: &Question) -> Option<Document> {
+        self.stored(&question.name, &question.credential).await
+    }
+
+    /// Returns the copy that serves during an outage, without asking the source.
+    pub(crate) async fn copy(self: &Arc<Self>, name: &str, credential: &Credential) -> Option<Document> {
+        let key = self.key(name, credential);
+        self.copy_among(key, self.shared.documents.get(key).await, self.caller(credential).is_none()).await
+    }
+
+    async fn copy_among(&self, key: Digest, own: Option<Document>, takes_peers: bool) -> Option<Document> {
+        let (copy, from) = match own {
+            Some(own) if own.head.is_refusal || self.serves_outage(&own) || !takes_peers => (own, "stale"),
+            _ if takes_peers => (self.shared.documents.of_peers(key).await?, "peer"),
+            _ => return None,
+        };
+        self.serves_outage(&copy).then(|| self.count(from)).map(|()| copy)
+    }
+
+    /// Asks the source, or joins the running request. That goes on for a while when its callers leave, so that their next try finds the answer.
+    pub(crate) fn flight(self: &Arc<Self>, key: Digest, question: Question, before: Option<Document>) -> Flight {
+        let mut flights = lock(&self.flights.by_key);
+        if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
+            return flight;
+        }
+        flights.retain(|_, flight| flight.upgrade().is_some());
+        let asked = question.name.clone();
+        let (own, Question { name, credential, ask, .. }) = (self.clone(), question);
+        let flight = async move {
+            let outcome = match ask(before.clone()).await {
+                Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
+                Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
+                Err(failure) => Err(failure),
+            };
+            own.note(&name, outcome.as_ref().err());
+            lock(&own.flights.by_key).remove(&key);
+            outcome
+        };
+        let flight = flight.boxed().shared();
+        flights.extend(flight.downgrade().map(|weak| (key, weak)));
+        if flights.len() <= OUTLIVING.count() as usize {
+            self.shared.tasks.spawn(self.clone().outlive_callers(asked, flight.clone()));
+        }
+        flight
+    }
+
+    async fn outlive_callers(self: Arc<Self>, name: String, flight: Flight) {
+        /// `flight`, and the clone that is polled.
+        const OWN_HANDLES: usize = 2;
+        let has_caller = || flight.strong_count().is_some_and(|handles| handles > OWN_HANDLES);
+        tokio::select! {
+            _ = flight.clone() => {}
+            () = abandoned(self.abandon_after, has_caller) => {
+                let limit = self.abandon_after;
+                self.note(&name, Some(&UpstreamError::Silent { by: self.client.label(), limit }.into()));
+            }
+        }
+    }
+
+    /// Stores the source's answer.
+    pub(crate) async fn keep(
+        &self,
+        key: Digest,
+        credential: &Credential,
+        mut document: Document,
+        before: Option<&Document>,
+    ) -> Document {
+        let head = &mut document.head;
+        (head.fetched, head.source) = (seconds_since_1970(), self.client.name.clone());
+        head.is_public = self.caller(credential).is_none();
+        // They describe one moment.
+        head.headers.retain(|(name, _)| !name.starts_with("ratelimit"));
+        self.shared.documents.keep(key, &document, before).await;
+        document
+    }
+
+    fn note(&self, name: &str, failure: Option<&SourceError>) {
+        self.count(if failure.is_some() { "failed" } else { "source" });
+        let is_silent = matches!(failure, Some(SourceError::Upstream(error)) if error.is_timeout());
+        *lock(&self.flights.silent_until) = is_silent.then(|| Instant::now() + SILENCE);
+        let log = |error| self.link.note(error, name);
+        match failure {
+            Some(SourceError::Upstream(error)) => log(error),
+            Some(SourceError::Answer(document)) => log(&self.client.invalid(format!("returned {}", document.status()))),
+            _ => {}
+        }
+    }
+
+    fn count(&self, from: &'static str) {
+        self.shared.metrics.documents.get_or_create(&DocumentLabels { name: self.client.name.clone(), from }).inc();
+    }
+
+    /// Gets a document that no caller waits for.
+    pub(crate) fn look_up_later(self: &Arc<Self>, question: Question) {
+        let own = self.clone();
+        // This task would count as a caller for ever; the request outlives it.
+        self.shared
+            .tasks
+            .spawn(async move { drop(tokio::time::timeout(own.timeouts.headers, own.document(question)).await) });
+    }
+}
+
+impl Remote for Arc<Source> {
+    /// A file of a source is admitted by its document.
+    fn authorizes_by_reads(&self) -> bool {
+        false
+    }
+
+    /// Reads only after the source has confirmed that the object is at the locator.
+    fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
+        async move {
+            let Some((digest, range)) = call.blob.zip(call.range.clone()) else {
+                return Err(self.link.invalid("is read only in ranges"));
+            };
+            let credential = call.credential.cloned().unwrap_or_default();
+            let read = FileRead { object: Object(digest), locator: call.path.to_owned(), credential, range };
+            let key = self.key(&file_name(&read.locator), &read.credential);
+            if let Some(target) = self.target(&key, read.object) {
+                match self.read_at(target, &read).await {
+                    // Its signature may have expired.
+                    Err(error) if error.is_refusal() => {}
+                    outcome => return outcome,
+                }
+            }
+            self.read_at(self.locate(key, &read).await?, &read).await
+        }
+        .boxed()
+    }
+}

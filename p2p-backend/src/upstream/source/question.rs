@@ -1,0 +1,67 @@
+//! What is asked of a source, and how that fails.
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+use crate::cache::document::Document;
+use crate::origin::Credential;
+use crate::origin::error::UpstreamError;
+
+pub(crate) type Outcome = Result<Document, SourceError>;
+
+/// Why a source has given no document.
+#[derive(Debug, Clone)]
+pub(crate) enum SourceError {
+    /// The locator names nothing at this kind of source.
+    Route,
+    /// The locator is not canonical.
+    Path,
+    Upstream(Arc<UpstreamError>),
+    /// The source's own refusal or failure.
+    Answer(Box<Document>),
+}
+
+impl From<UpstreamError> for SourceError {
+    fn from(error: UpstreamError) -> Self {
+        Self::Upstream(error.into())
+    }
+}
+
+/// A document that is looked for.
+pub(crate) struct Question {
+    /// Tells it from the source's other documents.
+    pub(super) name: String,
+    pub(super) credential: Credential,
+    /// Asks the source, given the last answer.
+    pub(super) ask: Box<dyn FnOnce(Option<Document>) -> BoxFuture<'static, Outcome> + Send + Sync>,
+    /// A copy that may have changed is not fresh.
+    pub(super) revalidates: bool,
+    /// During an outage a peer's copy will do.
+    pub(super) takes_peers: bool,
+}
+
+impl Question {
+    pub(crate) fn new<F: Future<Output = Outcome> + Send + 'static>(
+        name: String,
+        credential: &Credential,
+        ask: impl FnOnce(Option<Document>) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let ask = Box::new(|before| ask(before).boxed());
+        Self { name, credential: credential.clone(), ask, revalidates: false, takes_peers: true }
+    }
+
+    pub(crate) fn revalidated(self, revalidates: bool) -> Self {
+        Self { revalidates, ..self }
+    }
+
+    pub(crate) fn without_peers(self) -> Self {
+        Self { takes_peers: false, ..self }
+    }
+}
+
+/// Turns an answer other than a success into the failure that relays it.
+pub(crate) fn successful(document: Document) -> Outcome {
+    if document.status().is_success() { Ok(document) } else { Err(SourceError::Answer(document.into())) }
+}
