@@ -20,15 +20,23 @@ mod documents;
 #[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
+mod models;
+#[cfg(feature = "mirror")]
 mod names;
 #[cfg(feature = "mirror")]
 mod origin;
 #[cfg(feature = "mirror")]
 mod peers;
 #[cfg(feature = "mirror")]
+mod pins;
+#[cfg(feature = "mirror")]
 mod plain;
 #[cfg(feature = "mirror")]
+mod preheat;
+#[cfg(feature = "mirror")]
 mod proxy;
+#[cfg(feature = "mirror")]
+mod puts;
 #[cfg(feature = "node")]
 mod quantity;
 #[cfg(feature = "mirror")]

@@ -3,6 +3,7 @@
 //! This is the daemon's life cycle. Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors.
 
 mod control;
+mod features;
 mod front;
 mod health;
 mod heap;
@@ -28,14 +29,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
-use crate::cluster::{Bound, NodeError, PeerRoutes};
-use crate::collections::Collections;
-use crate::collections::preheat::order::{DEMAND, ORDER, Order, Worker};
-use crate::collections::replicas::KEEP;
+use crate::cluster::{Bound, NodeError};
 use crate::counters::Metrics;
-use crate::documents::Documents;
 use crate::origin::Listener;
-use crate::proxy::Proxy;
+use crate::preheat::order::Order;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
@@ -43,15 +40,14 @@ use crate::services::Services;
 use crate::settings::warnings::warnings;
 use crate::settings::{Settings, TimeLimits, dragonfly};
 use crate::sources::Sources;
-use crate::sources::catalog::Catalog;
-use crate::status::Status;
 use crate::status::overview::Overview;
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
 use crate::upstream::links::Links;
 use crate::upstream::source::client::Account;
-use crate::{collections, documents, status};
+use crate::{collections, status};
 use control::Control;
+use features::Features;
 use front::{Front, Password};
 use health::Health;
 use upkeep::Upkeep;
@@ -113,7 +109,7 @@ pub enum MirrorError {
 #[derive(Debug)]
 pub struct Mirror {
     front: Arc<Front>,
-    status: Arc<Status>,
+    features: Arc<Features>,
     shows_private_names: bool,
     warnings: Vec<String>,
     health: Health,
@@ -190,8 +186,6 @@ impl Mirror {
             migrate(&services, auth_file.clone(), secret).await;
         }
         services.driver.auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
-        let server = Proxy::new(&services, &settings, parser);
-        let catalog = Catalog::new(&services, &settings);
         let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
@@ -205,17 +199,18 @@ impl Mirror {
             listen: listeners[0].local_addr().unwrap_or(settings.listen),
             data_dir: settings.data_dir.clone(),
         };
-        let collections = Collections::new(&settings, health.listen, &services, &server, &catalog).await;
+        let features = Features::open(&services, &settings, parser, health.listen).await;
         let TimeLimits { drain, stall, .. } = settings.timeouts;
         let (rules, password) = (settings.proxy.rules.clone(), Password::read(&settings.proxy)?);
         Ok(Self {
-            status: Status::new(&services, &server),
+            features: features.clone(),
             front: Arc::new(Front {
-                proxy: server,
-                sources: Sources::new(&services, &catalog),
-                catalog,
+                proxy: features.proxy.clone(),
+                sources: Sources::new(&services, &features.catalog),
+                catalog: features.catalog.clone(),
                 metrics: services.metrics.clone(),
-                collections,
+                models: features.registry.clone(),
+                logins: features.logins.clone(),
                 rules,
                 password,
             }),
@@ -257,14 +252,7 @@ impl Mirror {
         nydus_registry::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
-            let worker = Worker::new(services);
-            let routes = PeerRoutes::default()
-                .with(documents::GET, &services.documents, Documents::answer_get)
-                .with(documents::OFFER, &services.documents, Documents::answer_offer)
-                .with(KEEP, &self.front.collections, Collections::answer_peer)
-                .with(ORDER, &worker, Worker::answer_order)
-                .with(DEMAND, &worker, Worker::answer_demand)
-                .with(status::SUMMARY, &self.status, Status::answer_peer);
+            let routes = self.features.peer_routes(services);
             bound.start_with(driver.clone(), routes).map_err(failed).ok()
         });
         driver.start(node).await;
@@ -272,9 +260,8 @@ impl Mirror {
         upkeep.start();
         services.tasks.spawn(heap::trim_periodically());
         let front = self.front;
-        services.tasks.spawn(front.collections.clone().tend());
-        services.tasks.spawn(self.status.clone().tend());
-        let control = tokio::spawn(self.control.run(services.clone(), front.collections.clone(), self.status.clone()));
+        self.features.start(&services.tasks);
+        let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
         let [mirror, healthy, numbers] = self.listeners;
         let (server, measured) = (front.proxy.clone(), services.clone());
         let (answers, pods) =
@@ -296,7 +283,7 @@ impl Mirror {
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
-        let metrics = metrics.merge(status::page::routes(self.status, self.shows_private_names));
+        let metrics = metrics.merge(status::page::routes(self.features.status.clone(), self.shows_private_names));
         let metrics = if in_cluster { metrics.merge(overview(&Overview::new(services))) } else { metrics };
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods);

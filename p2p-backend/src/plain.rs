@@ -1,3 +1,4 @@
 //! Plain images: the layers in containerd's content store, and their indexes.
 
 pub(crate) mod content_store;
+pub(crate) mod indexes;

@@ -5,6 +5,7 @@ mod blob;
 mod challenged;
 pub(crate) mod failure;
 pub(crate) mod listener;
+pub(crate) mod logins;
 mod manifest;
 mod manifest_cache;
 mod naming;

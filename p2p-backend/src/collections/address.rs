@@ -8,6 +8,8 @@
 //! | `https://…`, `s3://BUCKET/KEY`, `pypi://INDEX/LOCATOR` | none |
 
 use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use nydus_rafs::Digest;
 use nydus_registry::registry::Reference;
@@ -15,18 +17,21 @@ use nydus_registry::text::without_userinfo;
 use url::Url;
 
 use super::put::PutId;
-use super::{Caller, Collections, Error, spelling};
+use super::{Caller, Error, spelling};
+use crate::proxy::Proxy;
 use crate::settings::canonical;
 use crate::sources::Located;
+use crate::sources::catalog::Catalog;
 use crate::upstream::source::client::S3_SCHEME;
 use crate::upstream::source::path;
 
+pub(crate) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
 const MAIN: &str = "main";
 const LATEST: &str = "latest";
 const KINDS: [&str; 2] = ["datasets", "spaces"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Address {
+pub(crate) enum Address {
     Hub {
         source: String,
         is_first: bool,
@@ -75,14 +80,14 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    pub(super) fn revision(&self) -> &str {
+    pub(crate) fn revision(&self) -> &str {
         match self {
             Self::Hub { revision, .. } | Self::Artifact { revision, .. } => revision,
             _ => "",
         }
     }
 
-    pub(super) fn at(&self, other: &str) -> Self {
+    pub(crate) fn at(&self, other: &str) -> Self {
         let mut address = self.clone();
         if let Self::Hub { revision, .. } | Self::Artifact { revision, .. } = &mut address {
             other.clone_into(revision);
@@ -91,7 +96,7 @@ impl Address {
     }
 
     /// The same for an image's tag, which has `__` for a slash in a hub's revision.
-    pub(super) fn tagged(&self, tag: &str) -> Self {
+    pub(crate) fn tagged(&self, tag: &str) -> Self {
         match self {
             _ if tag == LATEST => self.clone(),
             Self::Hub { .. } => self.at(&tag.replace("__", "/")),
@@ -100,12 +105,12 @@ impl Address {
     }
 
     /// Whether its revision is the one that is meant when none is named.
-    pub(super) fn is_default(&self) -> bool {
+    pub(crate) fn is_default(&self) -> bool {
         [MAIN, LATEST].contains(&self.revision())
     }
 
     /// Returns the repository of its image, without a revision; none if it cannot be one.
-    pub(super) fn image_repository(&self) -> Option<String> {
+    pub(crate) fn image_repository(&self) -> Option<String> {
         match self {
             Self::Hub { source, repository, path, .. } if path.is_empty() && repository.contains('/') => Some(format!(
                 "hf/{source}/{}",
@@ -120,10 +125,26 @@ impl Address {
     }
 }
 
-impl Collections {
+/// Reads URLs and names of images by this mirror's configuration.
+#[derive(Debug)]
+pub(crate) struct Addresses {
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    /// The address by which images are named.
+    pub(crate) listen: SocketAddr,
+}
+
+impl Addresses {
+    pub(crate) fn new(proxy: &Arc<Proxy>, catalog: &Arc<Catalog>, mut listen: SocketAddr) -> Arc<Self> {
+        if listen.ip().is_unspecified() {
+            listen.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
+        Arc::new(Self { proxy: proxy.clone(), catalog: catalog.clone(), listen })
+    }
+
     fn hub(&self, name: Option<&str>, repository: String, revision: &str, path: &str) -> Result<Address, Error> {
         let (first, found) =
-            (self.sources.hubs().next(), self.sources.hubs().find(|hub| name.is_none_or(|name| name == *hub)));
+            (self.catalog.hubs().next(), self.catalog.hubs().find(|hub| name.is_none_or(|name| name == *hub)));
         let source = found.ok_or_else(|| {
             let named = name.map(|name| format!(" {name:?}")).unwrap_or_default();
             Error::Invalid(format!(
@@ -135,8 +156,8 @@ impl Collections {
     }
 
     /// Returns the address of one file of a source.
-    pub(super) fn of_locator(&self, source: &str, locator: &str) -> Option<Address> {
-        let url = match self.sources.locate(source, locator)? {
+    pub(crate) fn of_locator(&self, source: &str, locator: &str) -> Option<Address> {
+        let url = match self.catalog.locate(source, locator)? {
             Located::InRepository([repository, revision, path]) => {
                 return self.hub(Some(source), repository, &revision, &path).ok();
             }
@@ -147,7 +168,7 @@ impl Collections {
     }
 
     /// None if the repository is not one of a collection.
-    pub(super) fn of_image(&self, repository: &str) -> Option<Result<Address, Error>> {
+    pub(crate) fn of_image(&self, repository: &str) -> Option<Result<Address, Error>> {
         match repository.split('/').collect::<Vec<_>>()[..] {
             ["put", id] => Some(Ok(Address::Put { id: id.parse().ok()?, path: String::new() })),
             ["model", named, ref rest @ ..] if !rest.is_empty() => {
@@ -155,7 +176,7 @@ impl Collections {
                 let registry = registries.find(|registry| registry.replace(':', "-") == named)?.clone();
                 Some(Ok(Address::Artifact { registry, repository: rest.join("/"), revision: LATEST.into() }))
             }
-            ["hf", source, ref rest @ ..] if !rest.is_empty() && self.sources.hubs().any(|hub| hub == source) => {
+            ["hf", source, ref rest @ ..] if !rest.is_empty() && self.catalog.hubs().any(|hub| hub == source) => {
                 let length = if KINDS.contains(&rest[0]) { 3 } else { 2 };
                 let parts = rest.split_at_checked(length).filter(|(_, revision)| revision.len() < 2);
                 let plain = parts.and_then(|(name, revision)| {
@@ -170,14 +191,14 @@ impl Collections {
     }
 
     /// Whether a registry's name stands for this mirror.
-    pub(super) fn is_own(&self, registry: &str) -> bool {
+    pub(crate) fn is_own(&self, registry: &str) -> bool {
         let url = Url::parse(&format!("http://{}", registry.rsplit("://").next().unwrap_or_default()));
         url.is_ok_and(|url| url.port() == Some(self.listen.port()))
             && !self.proxy.parser.registries.contains(&canonical(registry))
     }
 
     /// Reads a URL. Its query becomes the caller's credential. Also returns the digest, if it names an image of this mirror by one.
-    pub(super) fn parse(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
+    pub(crate) fn parse(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
         let shown = without_userinfo(url.split('?').next().unwrap_or_default()).into_owned();
         let invalid = |fix: &str| Error::Invalid(format!("{shown:?}: {fix}"));
         let unknown = || invalid("no source of this mirror has it; add a [[source]] whose url is a beginning of it");
@@ -199,8 +220,7 @@ impl Collections {
             "oci" => {
                 let reference: Reference = rest.parse().map_err(|error| Error::Invalid(format!("{error}")))?;
                 if self.is_own(reference.registry()) {
-                    let address =
-                        self.of_image(reference.repository()).ok_or_else(|| invalid(super::registry::NAMES))??;
+                    let address = self.of_image(reference.repository()).ok_or_else(|| invalid(NAMES))??;
                     let digest = reference.digest().and_then(|digest| digest.strip_prefix("sha256:")?.parse().ok());
                     return Ok((address.tagged(reference.tag().unwrap_or(LATEST)), digest));
                 }
@@ -222,7 +242,7 @@ impl Collections {
             "s3" => {
                 let fix =
                     "no source of this mirror has it; add a [[source]] with kind = \"files\" and the bucket's url";
-                let (source, _) = self.sources.source_of_key(first, below).ok_or_else(|| invalid(fix))?;
+                let (source, _) = self.catalog.source_of_key(first, below).ok_or_else(|| invalid(fix))?;
                 let account =
                     caller.credential.authorization.as_ref().and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
                 if let Some(Ok(mut key)) =
@@ -238,7 +258,7 @@ impl Collections {
                 if !url.username().is_empty() || url.password().is_some() {
                     return Err(invalid("give the account as a credential, and not in the URL"));
                 }
-                let (source, locator) = self.sources.source_of(&url).ok_or_else(unknown)?;
+                let (source, locator) = self.catalog.source_of(&url).ok_or_else(unknown)?;
                 let fix = "write a hub's repository as hf://ORG/MODEL, or name a file below /resolve/";
                 let address = self.of_locator(source, &locator).ok_or_else(|| invalid(fix))?;
                 if let Address::File { .. } = address {

@@ -2,48 +2,37 @@
 //!
 //! Its caller has a password and knows the repository by another name, so the mirror gets the registry's token for it.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
-use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use nydus_registry::control::collections::check_title;
-use nydus_registry::registry::{Access, Call, Client, MAX_MANIFEST};
+use nydus_registry::registry::MAX_MANIFEST;
 use nydus_registry::text;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use serde::Deserialize;
 
 use super::address::Address;
-use super::image::BOOTSTRAP;
 use super::listing::{File, Listing, Shape};
-use super::{Caller, Collections, Error};
-use crate::cache::lock;
+use super::reading::Reader;
+use super::{Caller, Error};
 use crate::origin::Origin;
-use crate::proxy::ANY_MANIFEST;
+use crate::proxy::logins::Logins;
+use crate::proxy::{ANY_MANIFEST, Proxy};
+use crate::scope::Scopes;
+use crate::services::Services;
 use crate::upstream::REGISTRY;
 
-/// Beyond this many logins all are dropped, which costs a token each.
-const MAX_LOGINS: usize = 1024;
+pub(crate) const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 const IMAGE_CONFIGS: [&str; 3] = [
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
     "application/vnd.nydus.image.config.v1+json",
 ];
-
-/// By registry, repository and caller.
-pub(super) type Logins = Mutex<HashMap<(String, String, Option<[u8; 32]>), Login>>;
-
-#[derive(Debug, Clone)]
-pub(super) struct Login {
-    /// It has met the registry's challenge.
-    client: Client,
-    /// During an outage the caller's grants are found by it.
-    last: Option<HeaderValue>,
-}
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -66,10 +55,10 @@ struct Descriptor {
 
 /// `OS/ARCHITECTURE[/VARIANT]`.
 #[derive(Debug, Clone)]
-pub(super) struct Platform(Vec<String>);
+pub(crate) struct Platform(Vec<String>);
 
 impl Platform {
-    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let name = |part: &str| match &*part.to_ascii_lowercase() {
             "x86_64" => "amd64".to_owned(),
             "aarch64" => "arm64".to_owned(),
@@ -130,61 +119,28 @@ pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
     text::from_json(bytes).map_err(|error| Error::Invalid(format!("its manifest is malformed: {error}")))
 }
 
-impl Collections {
-    /// Returns the header with which `caller` reads a repository. `path` is something that it is about to read there.
-    pub(crate) async fn log_in(
-        &self,
-        registry: &str,
-        repository: &str,
-        path: &str,
-        caller: &Caller,
-    ) -> Result<Option<HeaderValue>, Error> {
-        let (own, lends) = self
-            .upstreams
-            .links()
-            .registry_client(registry)
-            .ok_or_else(|| Error::Invalid(format!("{registry} is not configured")))?;
-        let theirs = caller.credential.authorization.as_ref();
-        let account = match theirs.map(|value| value.to_str().unwrap_or_default().strip_prefix("Basic ")) {
-            None if !lends => "",
-            Some(Some(account)) => account,
-            // A token, or the lent account.
-            _ => return Ok(theirs.cloned()),
-        };
-        let key = (registry.to_owned(), repository.to_owned(), theirs.map(|value| self.keys.caller(value.as_bytes())));
-        let known = lock(&self.logins).get(&key).cloned();
-        let credential =
-            nydus_registry::Credential::from_auth(account).map_err(|error| Error::Invalid(error.to_string()))?;
-        let attempt = async {
-            let client = known.as_ref().map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
-            let mut call =
-                Call::new(Method::HEAD, client.url(path.trim_start_matches('/')).await?, repository, Access::Pull);
-            call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
-            if known.is_none() {
-                client.call(&call).await?;
-            }
-            Ok::<_, nydus_registry::registry::RegistryError>(Login { last: client.authorization(&call).await?, client })
-        };
-        match Box::pin(attempt).await {
-            Ok(login) => {
-                let mut logins = lock(&self.logins);
-                if logins.len() >= MAX_LOGINS {
-                    logins.clear();
-                }
-                Ok(logins.entry(key).insert_entry(login).get().last.clone())
-            }
-            Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
-            Err(error) => {
-                Err(Error::of_status(error.status().unwrap_or(StatusCode::BAD_GATEWAY), text::report(&error)))
-            }
-        }
-    }
+/// Lists what a registry has.
+#[derive(Debug)]
+pub(crate) struct Artifacts {
+    scopes: Arc<Scopes>,
+    proxy: Arc<Proxy>,
+    logins: Arc<Logins>,
+    reader: Arc<Reader>,
+}
 
-    /// The registry may have begun to ask for a token.
-    pub(super) fn log_out(&self, registry: &str, repository: &str, error: &Error) {
-        if let Error::Unauthorized(_) = error {
-            lock(&self.logins).retain(|key, _| (&*key.0, &*key.1) != (registry, repository));
-        }
+impl Artifacts {
+    pub(crate) fn new(
+        services: &Services,
+        proxy: &Arc<Proxy>,
+        logins: &Arc<Logins>,
+        reader: &Arc<Reader>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            scopes: services.scopes.clone(),
+            proxy: proxy.clone(),
+            logins: logins.clone(),
+            reader: reader.clone(),
+        })
     }
 
     async fn manifest(
@@ -196,7 +152,9 @@ impl Collections {
     ) -> Result<Bytes, Error> {
         let path = format!("/v2/{repository}/manifests/{revision}");
         let mut request = http::Request::get(&path).header(REGISTRY, registry).header(ACCEPT, &ANY_MANIFEST);
-        if let Some(authorization) = self.log_in(registry, repository, &path, caller).await? {
+        if let Some(authorization) =
+            self.logins.log_in(registry, repository, &path, caller.credential.authorization.as_ref()).await?
+        {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(Body::empty()).map_err(|error| Error::Invalid(error.to_string()))?;
@@ -208,7 +166,7 @@ impl Collections {
         let said = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let said = said["errors"][0]["message"].as_str().unwrap_or_default();
         let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
-        self.log_out(registry, repository, &error);
+        self.logins.log_out(registry, repository, error.status());
         Err(error)
     }
 
@@ -243,7 +201,8 @@ impl Collections {
             && config.size <= MAX_MANIFEST as u64
         {
             let own: serde_json::Value =
-                serde_json::from_slice(&self.read_all(&file("config", config)?, caller).await?).unwrap_or_default();
+                serde_json::from_slice(&self.reader.read_all(&file("config", config)?, caller).await?)
+                    .unwrap_or_default();
             if !wanted.is(&own) {
                 let (os, architecture) = (&own["os"], &own["architecture"]);
                 return Err(Error::Missing(format!(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::StatusCode;
 
 use crate::origin::error::UpstreamError;
+use crate::proxy::logins::LoginError;
 use crate::{proxy, sources};
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -31,7 +32,7 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    pub(super) fn of_status(status: StatusCode, text: String) -> Self {
+    pub(crate) fn of_status(status: StatusCode, text: String) -> Self {
         match status.as_u16() {
             401 => Self::Unauthorized(text),
             403 => Self::Forbidden(text),
@@ -56,7 +57,7 @@ impl Error {
     }
 
     /// Names the thing that failed.
-    pub(super) fn about(mut self, thing: impl std::fmt::Display) -> Self {
+    pub(crate) fn about(mut self, thing: impl std::fmt::Display) -> Self {
         match &mut self {
             Self::Changed(_) => {}
             Self::Invalid(text)
@@ -101,5 +102,11 @@ impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
         let text = format!("could not write to the mirror's data_dir: {error}; check its disk");
         if nydus_registry::private::is_full(&error) { Self::NoRoom(text) } else { Self::Unavailable(text) }
+    }
+}
+
+impl From<LoginError> for Error {
+    fn from(LoginError(status, text): LoginError) -> Self {
+        Self::of_status(status, text)
     }
 }

@@ -7,76 +7,99 @@
 //! A file is replaced whole, and synced if it keeps something.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, SystemTime};
 
+use nydus_rafs::Digest;
+use nydus_registry::control::collections::Item;
 use nydus_registry::{input, private};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
+use super::address::Address;
+use super::listing::Listing;
+use super::put::PutId;
+use crate::cache::document::seconds_since_1970;
 use crate::cache::lock;
 use crate::cache::store::{Retained, Store};
+use crate::tasks::Tasks;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
-    pub(super) url: String,
+pub(crate) struct Record {
+    pub(crate) url: String,
     /// With their sizes.
-    pub(super) blobs: BTreeMap<String, u64>,
+    pub(crate) blobs: BTreeMap<String, u64>,
     /// Times are seconds since 1970.
-    pub(super) listed: u64,
+    pub(crate) listed: u64,
     /// The end of a put.
-    pub(super) expires: Option<u64>,
+    pub(crate) expires: Option<u64>,
     /// The end of a pin; `u64::MAX` for none.
-    pub(super) pinned_until: Option<u64>,
+    pub(crate) pinned_until: Option<u64>,
     /// The URLs by which it was pinned.
-    pub(super) aliases: BTreeSet<String>,
-    pub(super) replica: Option<Replica>,
-    pub(super) claims: BTreeSet<Claim>,
+    pub(crate) aliases: BTreeSet<String>,
+    pub(crate) replica: Option<Replica>,
+    pub(crate) claims: BTreeSet<Claim>,
 }
 
 /// This node holds a put for the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Replica {
-    pub(super) wanted: u8,
+pub(crate) struct Replica {
+    pub(crate) wanted: u8,
     /// All nodes that do.
-    pub(super) holders: BTreeSet<[u8; 32]>,
+    pub(crate) holders: BTreeSet<[u8; 32]>,
 }
 
 /// An image was made from a peer's sums.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Claim {
-    pub(super) signer: [u8; 32],
-    pub(super) layer: String,
+pub(crate) struct Claim {
+    pub(crate) signer: [u8; 32],
+    pub(crate) layer: String,
     /// Otherwise the proof is pending.
-    pub(super) is_refuted: bool,
+    pub(crate) is_refuted: bool,
 }
 
 impl Record {
-    pub(super) fn keeps(&self) -> bool {
+    pub(crate) fn keeps(&self) -> bool {
         self.pinned_until.is_some() || self.replica.is_some()
     }
 
-    pub(super) fn awaits_proof(&self) -> bool {
+    pub(crate) fn awaits_proof(&self) -> bool {
         self.claims.iter().any(|claim| !claim.is_refuted)
     }
 
-    pub(super) fn refuted(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn refuted(&self) -> impl Iterator<Item = String> {
         self.claims.iter().filter(|claim| claim.is_refuted).map(|claim| claim.layer.clone())
     }
 
-    pub(super) fn digests(&self) -> impl Iterator<Item = (nydus_rafs::Digest, u64)> {
+    pub(crate) fn digests(&self) -> impl Iterator<Item = (Digest, u64)> {
         self.blobs.iter().filter_map(|(digest, size)| Some((digest.parse().ok()?, *size)))
+    }
+
+    pub(crate) fn describe(&self) -> Item {
+        Item {
+            url: self.url.clone(),
+            aliases: self.aliases.clone(),
+            size: self.blobs.values().sum(),
+            blobs: self.blobs.keys().cloned().collect(),
+            pinned: self.pinned_until.is_some(),
+            replica: self.replica.is_some(),
+            expires: self.pinned_until.max(self.expires).filter(|end| *end < u64::MAX),
+            refuted: self.refuted().collect(),
+        }
     }
 }
 
 /// Retains blobs that are on their way, until it is dropped.
-pub(super) type Reservation = Arc<Retained>;
+pub(crate) type Reservation = Arc<Retained>;
 
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     store: Arc<Store>,
+    tasks: Tasks,
     dir: PathBuf,
     records: Mutex<BTreeMap<String, Arc<Record>>>,
     /// Locked throughout each change.
@@ -85,7 +108,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Blocks.
-    pub(super) fn load(store: Arc<Store>) -> Arc<Self> {
+    pub(crate) fn load(store: Arc<Store>, tasks: Tasks) -> Arc<Self> {
         let (dir, mut records) = (store.dir().with_file_name("collections"), BTreeMap::new());
         for path in std::fs::read_dir(&dir)
             .into_iter()
@@ -101,16 +124,16 @@ impl Ledger {
                 }
             }
         }
-        let ledger = Self { store, dir, records: Mutex::new(records), reservations: Mutex::default() };
+        let ledger = Self { store, tasks, dir, records: Mutex::new(records), reservations: Mutex::default() };
         ledger.store.retain(ledger.retained(&mut Vec::new()));
         Arc::new(ledger)
     }
 
-    pub(super) fn get(&self, url: &str) -> Option<Arc<Record>> {
+    pub(crate) fn get(&self, url: &str) -> Option<Arc<Record>> {
         lock(&self.records).get(url).cloned()
     }
 
-    pub(super) fn records(&self) -> Vec<Arc<Record>> {
+    pub(crate) fn records(&self) -> Vec<Arc<Record>> {
         lock(&self.records).values().cloned().collect()
     }
 
@@ -122,7 +145,7 @@ impl Ledger {
     }
 
     /// Blocks.
-    pub(super) fn reserve(&self, blobs: Retained) -> Result<Reservation, Error> {
+    fn reserve_now(&self, blobs: Retained) -> Result<Reservation, Error> {
         self.release_reservations();
         let mut reservations = lock(&self.reservations);
         let mut all = self.retained(&mut reservations);
@@ -137,7 +160,7 @@ impl Ledger {
     }
 
     /// Ends the retention of the reservations that were dropped. Blocks.
-    pub(super) fn release_reservations(&self) {
+    pub(crate) fn release_reservations(&self) {
         let mut reservations = lock(&self.reservations);
         if reservations.iter().any(|reservation| reservation.strong_count() == 0) {
             self.store.retain(self.retained(&mut reservations));
@@ -145,7 +168,7 @@ impl Ledger {
     }
 
     /// Changes the record of a URL, which is none if there is none. Blocks.
-    pub(super) fn change(&self, url: &str, change: impl FnOnce(&mut Option<Record>)) -> io::Result<()> {
+    fn change_now(&self, url: &str, change: impl FnOnce(&mut Option<Record>)) -> io::Result<()> {
         let (mut reservations, before) = (lock(&self.reservations), self.get(url));
         let mut record = before.as_deref().cloned();
         change(&mut record);
@@ -186,5 +209,74 @@ impl Ledger {
             }
         }
         if syncs { std::fs::File::open(&self.dir)?.sync_all() } else { Ok(()) }
+    }
+
+    pub(crate) async fn change(
+        self: &Arc<Self>,
+        url: String,
+        change: impl FnOnce(&mut Option<Record>) + Send + 'static,
+    ) -> Result<(), Error> {
+        let ledger = self.clone();
+        Ok(self.tasks.blocking(move || ledger.change_now(&url, change)).await?)
+    }
+
+    /// Changes the record of a listing, which is made if need be.
+    pub(crate) async fn update(
+        self: &Arc<Self>,
+        listing: &Listing,
+        change: impl FnOnce(&mut Record) + Send + 'static,
+    ) -> Result<(), Error> {
+        let blobs = listing.distinct().map(|file| (file.object.0.to_string(), file.size)).collect();
+        let expires = if let Address::Put { id, .. } = &listing.address { Some(id.expires.into()) } else { None };
+        let url = listing.url();
+        self.change(url.clone(), move |record| {
+            let mut updated =
+                Record { url, blobs, expires, listed: seconds_since_1970(), ..record.take().unwrap_or_default() };
+            change(&mut updated);
+            *record = Some(updated);
+        })
+        .await
+    }
+
+    /// Records the name of blobs that no document of a source describes.
+    pub(crate) async fn note_listing(self: &Arc<Self>, listing: &Listing) {
+        if matches!(listing.address, Address::Artifact { .. } | Address::Put { .. })
+            && self.get(&listing.url()).is_none()
+            && let Err(error) = self.update(listing, |_| {}).await
+        {
+            tracing::debug!(url = listing.url(), %error, "the cache will list these blobs without a name");
+        }
+    }
+
+    pub(crate) async fn reserve(self: &Arc<Self>, blobs: Retained) -> Result<Reservation, Error> {
+        let ledger = self.clone();
+        self.tasks.blocking(move || ledger.reserve_now(blobs)).await
+    }
+
+    /// Evicts those of the blobs that are not retained or being read. Returns the freed bytes.
+    pub(crate) async fn delete(self: &Arc<Self>, blobs: Vec<Digest>) -> u64 {
+        let (store, ledger) = (self.store.clone(), self.clone());
+        let delete = move || {
+            ledger.release_reservations();
+            store.prune(Some(&blobs.into_iter().collect()), 0).freed
+        };
+        self.tasks.blocking(delete).await
+    }
+
+    pub(crate) fn item(&self, url: &str) -> Result<Item, Error> {
+        self.get(url)
+            .map(|record| record.describe())
+            .ok_or_else(|| Error::Missing(format!("{url} has expired or was removed")))
+    }
+
+    pub(crate) fn require_unexpired(&self, id: &PutId) -> Result<(), Error> {
+        let url = id.address().to_string();
+        let is_pinned =
+            || self.records().iter().any(|record| record.url.starts_with(&url) && record.pinned_until.is_some());
+        if u64::from(id.expires) > seconds_since_1970() || is_pinned() {
+            return Ok(());
+        }
+        let end = humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(id.expires.into()));
+        Err(Error::Missing(format!("it expired at {end}; put it again")))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -11,27 +12,68 @@ use http::request::Parts;
 use nydus_registry::control::collections::Status;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Access, Object};
+use nydus_scheduler::{Access, AuthKeys, Object};
 
 use super::listing::{File, Listing};
-use super::{Caller, Collections, Error, Progress};
+use super::{Caller, Error, Progress};
 use crate::cache::pieces::PieceSource;
-use crate::cache::store::Pin;
+use crate::cache::store::{Pin, Store};
 use crate::origin::{Credential, Origin, PUT_SOURCE};
+use crate::proxy::Proxy;
+use crate::proxy::logins::Logins;
+use crate::services::Services;
+use crate::sources::catalog::Catalog;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
+use crate::upstream::Upstreams;
 
 /// Files that are read at once.
 const CONCURRENCY: usize = 8;
 /// Reads of a file. After wrong bytes from a peer the next one takes the origin's.
 const TRIES: u32 = 3;
 
-impl Collections {
+/// Admits callers to listed files, and reads these.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    tasks: Tasks,
+    keys: AuthKeys,
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    logins: Arc<Logins>,
+    stall: Duration,
+}
+
+impl Reader {
+    pub(crate) fn new(
+        services: &Services,
+        proxy: &Arc<Proxy>,
+        catalog: &Arc<Catalog>,
+        logins: &Arc<Logins>,
+        stall: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            tasks: services.tasks.clone(),
+            keys: services.keys,
+            proxy: proxy.clone(),
+            catalog: catalog.clone(),
+            logins: logins.clone(),
+            stall,
+        })
+    }
+
     /// Returns the context with which the caller may read a file.
-    pub(super) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
+    pub(crate) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
         let access = |caller| Access { caller, object: file.object, origin: file.origin.as_str().into() };
         let context = |access: Access| {
             let key = self.keys.key(&access);
@@ -53,16 +95,19 @@ impl Collections {
                 (context, file.size)
             }
             Origin::Source { name, locator } => {
-                let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
-                self.sources.admit(name, locator, &credential, false).await?
+                let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
+                self.catalog.admit(name, locator, &credential, false).await?
             }
             Origin::Registry { registry, repo } => {
-                let authorization = self.log_in(registry, repo, &context(access(None))?.path, caller).await?;
+                let authorization = self
+                    .logins
+                    .log_in(registry, repo, &context(access(None))?.path, caller.credential.authorization.as_ref())
+                    .await?;
                 let context = context(access(authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()))))?;
                 let context =
                     FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
                 let size = self.proxy.admit_blob(&context).await.map_err(Error::from);
-                (context, size.inspect_err(|error| self.log_out(registry, repo, error))?)
+                (context, size.inspect_err(|error| self.logins.log_out(registry, repo, error.status()))?)
             }
         };
         if (context.access.object, size) == (file.object, file.size) {
@@ -73,7 +118,7 @@ impl Collections {
     }
 
     /// Succeeds if the caller may read all files of a listing.
-    pub(super) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
         let admit = |file: File| async move {
             self.admit(&file, caller).await.map(drop).map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
@@ -82,10 +127,10 @@ impl Collections {
     }
 
     /// Succeeds if the origin itself has just accepted the caller for a file.
-    pub(super) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
         let context = self.admit(file, caller).await?;
         match Origin::parse(&file.origin) {
-            Origin::Source { name, locator } => Ok(self.sources.confirm(name, locator, &context.credential).await?),
+            Origin::Source { name, locator } => Ok(self.catalog.confirm(name, locator, &context.credential).await?),
             Origin::Registry { .. } => {
                 let confirmed = Box::pin(self.upstreams.probe().confirm(&context.call())).await;
                 confirmed.map(drop).map_err(|error| Arc::new(error).into())
@@ -112,7 +157,7 @@ impl Collections {
         self.content_of(file, caller, request).await
     }
 
-    pub(super) async fn content_of(&self, file: &File, caller: &Caller, request: &Parts) -> Result<Response, Error> {
+    pub(crate) async fn content_of(&self, file: &File, caller: &Caller, request: &Parts) -> Result<Response, Error> {
         let context = self.admit(file, caller).await?;
         // Nothing but its hash can prove a part of what was put.
         let verifies = has_no_origin(file) && request.headers.contains_key(http::header::RANGE);
@@ -162,7 +207,7 @@ impl Collections {
     }
 
     /// Reads a small file.
-    pub(super) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
+    pub(crate) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
         let ((pin, context), mut all) = (self.open(file, caller, Urgency::Demand).await?, Vec::new());
         self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes)).await.map_err(|error| explain(file, error))?;
         Ok(all)
@@ -206,7 +251,7 @@ impl Collections {
     }
 
     /// Returns the sums of all files, in the order of [`Listing::distinct`].
-    pub(super) async fn prove(
+    pub(crate) async fn prove(
         &self,
         listing: &Listing,
         caller: &Caller,
@@ -225,7 +270,7 @@ impl Collections {
     }
 
     /// Brings all files of a listing, which are retained, onto this node's disk.
-    pub(super) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
+    pub(crate) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
         let (store, blobs) = (self.store.clone(), listing.blobs());
         self.tasks
             .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))

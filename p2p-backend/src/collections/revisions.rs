@@ -4,23 +4,19 @@
 //! the origin lists the revision for the caller, and the image must have the digest.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use nydus_rafs::Digest;
 
-use super::Collections;
 use super::address::Address;
-use super::image::Image;
 use crate::cache::lock;
-use crate::documents::{among_members, is_due};
+use crate::documents::{Documents, among_members, is_due};
+use crate::services::Services;
 
 /// Images of one repository; the oldest go.
 const MAX_LINES: usize = 256;
 /// Beyond this many repositories all are dropped from memory.
 const MAX_REPOSITORIES: usize = 256;
-
-/// The documents' bodies, for a node without room for documents.
-pub(super) type Revisions = Mutex<HashMap<Digest, String>>;
 
 fn key_of(address: &Address) -> Digest {
     let repository = address.image_repository().unwrap_or_default();
@@ -32,7 +28,7 @@ fn short(digest: &Digest) -> String {
 }
 
 /// Returns the revision of the line that has a digest.
-pub(super) fn revision_of<'a>(lines: &'a [String], digest: &Digest) -> Option<&'a str> {
+pub(crate) fn revision_of<'a>(lines: &'a [String], digest: &Digest) -> Option<&'a str> {
     let short = short(digest);
     lines
         .iter()
@@ -41,16 +37,28 @@ pub(super) fn revision_of<'a>(lines: &'a [String], digest: &Digest) -> Option<&'
         .map(|(revision, _)| revision)
 }
 
-impl Collections {
+/// The images that this node and the cluster have made of each repository.
+#[derive(Debug)]
+pub(crate) struct Revisions {
+    documents: Arc<Documents>,
+    /// The documents' bodies, for a node without room for documents.
+    bodies: Mutex<HashMap<Digest, String>>,
+}
+
+impl Revisions {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self { documents: services.documents.clone(), bodies: Mutex::default() })
+    }
+
     /// Returns this node's lines and, unless those have `digest`, the cluster's.
-    pub(super) async fn lines(&self, address: &Address, digest: Option<&Digest>) -> Vec<String> {
+    pub(crate) async fn lines(&self, address: &Address, digest: Option<&Digest>) -> Vec<String> {
         let (key, mut lines) = (key_of(address), Vec::<String>::new());
         let add = |lines: &mut Vec<String>, text: &[u8]| {
             for line in String::from_utf8_lossy(text).lines().take(MAX_LINES) {
                 lines.extend((!lines.iter().any(|known| known == line)).then(|| line.to_owned()));
             }
         };
-        add(&mut lines, lock(&self.revisions).get(&key).map_or(&[], String::as_bytes));
+        add(&mut lines, lock(&self.bodies).get(&key).map_or(&[], String::as_bytes));
         add(&mut lines, &self.documents.get(key).await.unwrap_or_default().body);
         if digest.is_none_or(|digest| revision_of(&lines, digest).is_none()) {
             add(&mut lines, &self.documents.hint_of_peers(key).await.unwrap_or_default().body);
@@ -59,14 +67,14 @@ impl Collections {
     }
 
     /// Returns the address of the image that has a digest, as far as it is known.
-    pub(super) async fn with_digest(&self, address: Address, digest: &Digest) -> Address {
+    pub(crate) async fn with_digest(&self, address: Address, digest: &Digest) -> Address {
         let lines = if address.is_default() { self.lines(&address, Some(digest)).await } else { Vec::new() };
         revision_of(&lines, digest).map_or_else(|| address.clone(), |revision| address.at(revision))
     }
 
     /// Records an image for this node and the cluster.
-    pub(super) async fn note_image(&self, address: &Address, image: &Image) {
-        let parts: Vec<String> = image.parts().map(|part| short(&part.digest)).collect();
+    pub(crate) async fn note_image(&self, address: &Address, parts: &[Digest]) {
+        let parts: Vec<String> = parts.iter().map(short).collect();
         let (key, line) = (key_of(address), format!("{}\t{}", address.revision(), parts.join(" ")));
         let before = self.documents.get(key).await;
         if before
@@ -81,11 +89,11 @@ impl Collections {
         lines.truncate(MAX_LINES);
         let body = lines.join("\n");
         {
-            let mut revisions = lock(&self.revisions);
-            if revisions.len() >= MAX_REPOSITORIES {
-                revisions.clear();
+            let mut bodies = lock(&self.bodies);
+            if bodies.len() >= MAX_REPOSITORIES {
+                bodies.clear();
             }
-            revisions.insert(key, body.clone());
+            bodies.insert(key, body.clone());
         }
         self.documents.keep(key, &among_members(body.into()), before.as_ref()).await;
     }

@@ -5,12 +5,12 @@ use nydus_registry::registry::Reference;
 /// Ends a name in hex digits: one whose punctuation no image name allows.
 const HEX: &str = "--x";
 
-pub(super) fn is_part(text: &str) -> bool {
+pub(crate) fn is_part(text: &str) -> bool {
     !text.contains(['/', ':', '@']) && format!("registry.example/{text}").parse::<Reference>().is_ok()
 }
 
 /// Returns the name in lower case, then `--` and the positions of its capitals.
-pub(super) fn spelled(name: &str) -> String {
+pub(crate) fn spelled(name: &str) -> String {
     let lower = name.to_ascii_lowercase();
     if !is_part(&lower) || lower.contains("--") {
         return hex::encode(name) + HEX;
@@ -21,7 +21,7 @@ pub(super) fn spelled(name: &str) -> String {
 }
 
 /// None if a position is not that of a letter.
-pub(super) fn plain(part: &str) -> Option<String> {
+pub(crate) fn plain(part: &str) -> Option<String> {
     if let Some(digits) = part.strip_suffix(HEX) {
         return String::from_utf8(hex::decode(digits).ok()?)
             .ok()

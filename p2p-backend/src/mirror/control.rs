@@ -30,9 +30,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
-use crate::collections::Collections;
+use super::features::Features;
+use crate::pins::Pins;
 use crate::services::Services;
-use crate::status::Status;
 
 /// Interval between checks that the socket exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,8 +69,9 @@ impl Control {
     }
 
     /// Serves until dropped, and makes the socket again if it is deleted.
-    pub(crate) async fn run(mut self, services: Services, collections: Arc<Collections>, status: Arc<Status>) {
-        let listed = collections.clone();
+    pub(super) async fn run(mut self, services: Services, features: Arc<Features>) {
+        let listed = features.pins.clone();
+        let status = features.status.clone();
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
         let (asked, raised) = (epoch.clone(), epoch);
         let prune = async move |services, body| {
@@ -89,8 +90,8 @@ impl Control {
         }
         let router = router
             .with_state(services.clone())
-            .merge(plain::routes(&services, collections.clone()))
-            .merge(collections::routes(collections))
+            .merge(plain::routes(&services, features.clone()))
+            .merge(collections::routes(features))
             .layer(DefaultBodyLimit::max(MAX_BODY));
         loop {
             if let Some(listener) = self.listener.take() {
@@ -120,9 +121,9 @@ async fn forget(State(services): State<Services>, Part(digest): Part<String>) ->
     Ok((StatusCode::ACCEPTED, Json(services.driver.forget(digest))).into_response())
 }
 
-async fn list(State(services): State<Services>, collections: Arc<Collections>) -> Reply {
+async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
     blocking(move || {
-        let (items, sources) = collections.items();
+        let (items, sources) = pins.items();
         by_digests(Cache { items, sources, ..services.store.describe() }, &services)
     })
     .await

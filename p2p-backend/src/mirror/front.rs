@@ -12,10 +12,11 @@ use nydus_registry::input;
 use nydus_registry::listener::{Connection, is_proxied};
 use url::Url;
 
-use crate::collections::Collections;
 use crate::counters::{Metrics, ResponseLabels};
+use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
 use crate::proxy::Proxy;
+use crate::proxy::logins::Logins;
 use crate::proxy::prefixed::Prefixed;
 use crate::settings::PrepareError;
 use crate::settings::proxy::{ProxyConfig, Rule};
@@ -33,7 +34,8 @@ pub(super) struct Front {
     pub(super) sources: Sources,
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) collections: Arc<Collections>,
+    pub(super) models: Arc<ModelRegistry>,
+    pub(super) logins: Arc<Logins>,
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
 }
@@ -108,11 +110,11 @@ impl Front {
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
-        if self.collections.serves(&request) {
-            return Box::pin(self.collections.clone().answer(request)).await;
+        if self.models.serves(&request) {
+            return Box::pin(self.models.clone().answer(request)).await;
         }
         match Prefixed::of(&self.proxy.parser, &request) {
-            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.collections)).await,
+            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await,
             None => self.proxy.clone().answer(request).await,
         }
     }

@@ -9,10 +9,9 @@ use axum::response::Response;
 use http::header::{AUTHORIZATION, LINK};
 use http::{HeaderValue, Method, Uri};
 
+use super::logins::Logins;
 use super::request::RequestParser;
 use super::{CONTENT_DIGEST, Proxy};
-use crate::collections::{Caller, Collections};
-use crate::origin::Listener;
 use crate::settings::canonical;
 use crate::upstream::REGISTRY;
 
@@ -45,7 +44,7 @@ impl Prefixed {
         is_registry.then(|| Self { prefix: prefix.to_owned(), registry, uri })
     }
 
-    pub(crate) async fn answer(self, mut request: Request, proxy: Arc<Proxy>, logins: &Collections) -> Response {
+    pub(crate) async fn answer(self, mut request: Request, proxy: Arc<Proxy>, logins: &Logins) -> Response {
         *request.uri_mut() = self.uri;
         request.headers_mut().insert(REGISTRY, self.registry);
         let mut logged_in = None;
@@ -53,8 +52,9 @@ impl Prefixed {
         if let Ok(parsed) = proxy.parser.read(request.method(), request.uri(), request.headers())
             && let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo())
         {
-            let caller = Caller::new(request.headers(), Listener::Node);
-            match logins.log_in(registry, repo, request.uri().path(), &caller).await {
+            let mut theirs = request.headers().get(AUTHORIZATION).cloned();
+            theirs.iter_mut().for_each(|value| value.set_sensitive(true));
+            match logins.log_in(registry, repo, request.uri().path(), theirs.as_ref()).await {
                 Ok(Some(token)) => {
                     request.headers_mut().insert(AUTHORIZATION, token);
                     logged_in = Some([registry, repo].map(str::to_owned));

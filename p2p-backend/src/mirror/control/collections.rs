@@ -17,13 +17,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cache::lock;
-use crate::collections::preheat::Shown;
-use crate::collections::{Caller, Collections, Error, Progress};
+use crate::collections::{Caller, Error, Progress};
+use crate::mirror::features::Features;
 use crate::origin::Listener;
+use crate::preheat::Shown;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) type Own = State<Arc<Collections>>;
+pub(super) type Own = State<Arc<Features>>;
 pub(super) type Reply = Result<Response, Error>;
 
 #[derive(Deserialize)]
@@ -38,7 +39,7 @@ struct Offset {
     offset: u64,
 }
 
-pub(super) fn routes(collections: Arc<Collections>) -> Router {
+pub(super) fn routes(features: Arc<Features>) -> Router {
     Router::new()
         .route("/files/list", post(list))
         .route("/files/content", get(content))
@@ -52,7 +53,7 @@ pub(super) fn routes(collections: Arc<Collections>) -> Router {
         .route("/cache/pin", post(pin))
         .route("/cache/unpin", post(|own, body| release(own, body, false)))
         .route("/cache/rm", post(|own, body| release(own, body, true)))
-        .with_state(collections)
+        .with_state(features)
 }
 
 impl IntoResponse for Error {
@@ -96,33 +97,38 @@ fn follow<T: Serialize>(
 }
 
 async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let listing = own.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    let listing =
+        own.collections.lister.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
     Ok(Json(listing.describe()?).into_response())
 }
 
 async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {
     let (request, _) = request.into_parts();
     let mut caller = Caller::new(&request.headers, Listener::Node);
-    own.content(&*own.recall(&url, &mut caller).await?, &object, &caller, &request).await
+    own.collections
+        .reader
+        .content(&*own.collections.lister.recall(&url, &mut caller).await?, &object, &caller, &request)
+        .await
 }
 
 async fn status(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let listing = own.recall(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
-    Ok(Json(own.status(&listing)).into_response())
+    let listing =
+        own.collections.lister.recall(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    Ok(Json(own.collections.reader.status(&listing)).into_response())
 }
 
 async fn image(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let (Named { url }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Pods));
-    let listing = own.resolve(&url, &mut caller).await?;
-    lines(|progress| async move { own.name_image(&url, &listing, &caller, &progress).await })
+    let listing = own.collections.lister.resolve(&url, &mut caller).await?;
+    lines(|progress| async move { own.models.name_image(&url, &listing, &caller, &progress).await })
 }
 
 async fn layer(State(own): Own, Query(Named { url }): Query<Named>, headers: HeaderMap) -> Reply {
-    Ok(own.layer(&url, &mut Caller::new(&headers, Listener::Pods)).await?.into_response())
+    Ok(own.models.layer(&url, &mut Caller::new(&headers, Listener::Pods)).await?.into_response())
 }
 
 async fn begin_put(State(own): Own, body: Bytes) -> Reply {
-    Ok(Json(own.begin_put(parse(&body)?).await?).into_response())
+    Ok(Json(own.puts.begin_put(parse(&body)?).await?).into_response())
 }
 
 async fn receive(
@@ -131,26 +137,28 @@ async fn receive(
     Query(from): Query<Offset>,
     body: Body,
 ) -> Reply {
-    own.receive(&id, &sha256, from.offset, body).await?;
+    own.puts.receive(&id, &sha256, from.offset, body).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn finish_put(State(own): Own, Path(id): Path<String>) -> Reply {
-    lines(|progress| async move { own.finish_put(&id, &progress).await })
+    lines(|progress| async move { own.puts.finish_put(&id, &progress).await })
 }
 
 async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let (Pin { url, expires }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Node));
-    let listing = own.resolve(&url, &mut caller).await?;
-    lines(|progress| async move { own.pin(&url, &listing, expires, &caller, &progress).await })
+    let listing = own.collections.lister.resolve(&url, &mut caller).await?;
+    lines(|progress| async move { own.pins.pin(&url, &listing, expires, &caller, &progress).await })
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let (asked, caller, report) = (parse(&body)?, Caller::new(&headers, Listener::Node), Shown::default());
     let shown = report.clone();
-    follow(async move { own.preheat(&asked, caller, &report).await }, move || Line::Update(lock(&shown).clone()))
+    follow(async move { own.preheater.preheat(&asked, caller, &report).await }, move || {
+        Line::Update(lock(&shown).clone())
+    })
 }
 
 async fn release(State(own): Own, body: Bytes, removes: bool) -> Reply {
-    Ok(Json(own.release(&parse::<Named>(&body)?.url, removes).await?).into_response())
+    Ok(Json(own.pins.release(&parse::<Named>(&body)?.url, removes).await?).into_response())
 }

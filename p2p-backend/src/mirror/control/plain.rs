@@ -14,11 +14,12 @@ use http::{HeaderValue, StatusCode};
 use nydus_registry::control::plain::Claim;
 
 use super::collections::{Own, Reply, parse};
-use crate::collections::{Collections, Error};
+use crate::collections::Error;
+use crate::mirror::features::Features;
 use crate::plain::content_store::ContentStore;
 use crate::services::Services;
 
-pub(super) fn routes(services: &Services, collections: Arc<Collections>) -> Router {
+pub(super) fn routes(services: &Services, features: Arc<Features>) -> Router {
     Router::new()
         .route("/indexes/find", post(find))
         .route("/indexes/content/{start}/{end}", get(content))
@@ -26,7 +27,7 @@ pub(super) fn routes(services: &Services, collections: Arc<Collections>) -> Rout
         .route("/indexes/refute", post(refute))
         .route("/store/blobs", post(share_blob).with_state(ContentStore::new(services)))
         .route("/store/images", post(share_image))
-        .with_state(collections)
+        .with_state(features)
 }
 
 #[derive(serde::Deserialize)]
@@ -35,23 +36,23 @@ struct Pull {
 }
 
 async fn find(State(own): Own, Query(pull): Query<Pull>, body: Bytes) -> Reply {
-    Ok(Json(own.find_indexes(&parse(&body)?, pull.registry.as_deref()).await?).into_response())
+    Ok(Json(own.indexes.find_indexes(&parse(&body)?, pull.registry.as_deref()).await?).into_response())
 }
 
 async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut request: Parts, body: Bytes) -> Reply {
     let range = HeaderValue::try_from(format!("bytes={start}-{}", end.saturating_sub(1)));
     request.headers.insert(RANGE, range.expect("numbers are visible ASCII"));
-    own.index_content(&parse(&body)?, &request).await
+    own.indexes.index_content(&parse(&body)?, &request).await
 }
 
 async fn publish(State(own): Own, Path(names): Path<(String, String, String, u64)>, body: Body) -> Reply {
     let (layer, diff_id, sha256, size) = names;
-    own.publish_index(&Claim { layer, diff_id, sha256, size, signer: None, is_held: true }, body).await?;
+    own.indexes.publish_index(&Claim { layer, diff_id, sha256, size, signer: None, is_held: true }, body).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn refute(State(own): Own, body: Bytes) -> Reply {
-    own.refute_index(&parse(&body)?).await?;
+    own.indexes.refute_index(&parse(&body)?).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -61,5 +62,5 @@ async fn share_blob(State(store): State<Arc<ContentStore>>, body: Bytes) -> Repl
 }
 
 async fn share_image(State(own): Own, body: Bytes) -> Reply {
-    Ok(Json(own.proxy().record_if_public(&parse(&body)?).await).into_response())
+    Ok(Json(own.proxy.record_if_public(&parse(&body)?).await).into_response())
 }

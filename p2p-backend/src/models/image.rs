@@ -15,10 +15,10 @@ use nydus_rafs::{
 use nydus_scheduler::grid::PIECE;
 use serde_json::json;
 
-use super::Error;
-use super::listing::{File, Listing};
+use crate::collections::Error;
+use crate::collections::artifact::BOOTSTRAP;
+use crate::collections::listing::{File, Listing};
 
-pub(super) const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -49,7 +49,7 @@ impl Part {
 }
 
 #[derive(Debug)]
-pub(super) struct Image {
+pub(crate) struct Image {
     pub(super) index: Part,
     pub(super) layer: Part,
     others: Vec<Part>,

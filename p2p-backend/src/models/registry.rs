@@ -17,22 +17,27 @@ use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use serde_json::json;
 
-use super::address::Address;
+use super::Models;
 use super::image::Part;
-use super::listing::Listing;
-use super::revisions::revision_of;
-use super::{Caller, Collections, Error, Progress};
-use crate::counters::ResponseLabels;
+use crate::collections::address::{Address, Addresses, NAMES};
+use crate::collections::ledger::Ledger;
+use crate::collections::lister::Lister;
+use crate::collections::listing::Listing;
+use crate::collections::reading::Reader;
+use crate::collections::revisions::{Revisions, revision_of};
+use crate::collections::{Caller, Collections, Error, Progress};
+use crate::counters::{Metrics, ResponseLabels};
 use crate::origin::{Listener, Origin, PUT_SOURCE, is_repo};
 use crate::proxy::request::{NO_PEER, Refused, is_tag, urgency};
-use crate::proxy::{CONTENT_DIGEST, ping};
+use crate::proxy::{CONTENT_DIGEST, Proxy, ping};
 use crate::serve::prefetch::VERIFIES;
 use crate::serve::range;
 use crate::serve::range::Wanted;
+use crate::services::Services;
+use crate::sources::catalog::Catalog;
 use crate::transfer::context::FetchContext;
 use crate::upstream::REGISTRY;
 
-pub(super) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
 /// How long a pull waits for a proof. containerd gives up on headers after 30 s, and asks again after 429.
 const PATIENCE: Duration = Duration::from_secs(25);
 /// Lists the layers of images that were made from false sums, for the snapshotter.
@@ -45,7 +50,41 @@ fn split(path: &str) -> Option<[&str; 3]> {
     is_repo(repository).then_some([repository, verb, reference])
 }
 
-impl Collections {
+/// The front end for this mirror's own images.
+#[derive(Debug)]
+pub(crate) struct ModelRegistry {
+    metrics: Arc<Metrics>,
+    addresses: Arc<Addresses>,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    ledger: Arc<Ledger>,
+    revisions: Arc<Revisions>,
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    models: Arc<Models>,
+}
+
+impl ModelRegistry {
+    pub(crate) fn new(
+        services: &Services,
+        collections: &Collections,
+        proxy: &Arc<Proxy>,
+        catalog: &Arc<Catalog>,
+        models: &Arc<Models>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            metrics: services.metrics.clone(),
+            addresses: collections.addresses.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            ledger: collections.ledger.clone(),
+            revisions: collections.revisions.clone(),
+            proxy: proxy.clone(),
+            catalog: catalog.clone(),
+            models: models.clone(),
+        })
+    }
+
     /// Whether a request names this mirror as its registry, or names none and a collection.
     pub(crate) fn serves(&self, request: &Request) -> bool {
         let (uri, headers) = (request.uri(), request.headers());
@@ -53,12 +92,12 @@ impl Collections {
             || uri.query().is_some_and(|query| query.contains("ns="))
             || uri.host().is_some();
         match self.proxy.parser.registry(uri, headers) {
-            Err(Refused::Registry(named)) => request.method() != Method::CONNECT && self.is_own(&named),
-            Ok(Some(named)) if names_one => request.method() != Method::CONNECT && self.is_own(&named),
+            Err(Refused::Registry(named)) => request.method() != Method::CONNECT && self.addresses.is_own(&named),
+            Ok(Some(named)) if names_one => request.method() != Method::CONNECT && self.addresses.is_own(&named),
             _ if names_one => false,
             _ => {
                 uri.path() == REFUTED
-                    || split(uri.path()).is_some_and(|[repository, ..]| self.of_image(repository).is_some())
+                    || split(uri.path()).is_some_and(|[repository, ..]| self.addresses.of_image(repository).is_some())
             }
         }
     }
@@ -100,13 +139,13 @@ impl Collections {
             path => split(path).ok_or_else(missing)?,
         };
         let (address, caller) =
-            (self.of_image(repository).ok_or_else(missing)??, Caller::new(&request.headers, Listener::Pods));
+            (self.addresses.of_image(repository).ok_or_else(missing)??, Caller::new(&request.headers, Listener::Pods));
         match (verb, reference.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok())) {
             ("manifests", None) if is_tag(reference) => {
                 self.part(&address.tagged(reference), None, &caller, request).await
             }
             ("manifests", Some(digest)) => {
-                self.part(&self.with_digest(address, &digest).await, Some(&digest), &caller, request).await
+                self.part(&self.revisions.with_digest(address, &digest).await, Some(&digest), &caller, request).await
             }
             ("blobs", Some(digest)) => self.blob(&address, Object(digest), &caller, request).await,
             _ => Err(missing()),
@@ -122,7 +161,8 @@ impl Collections {
         request: &Parts,
     ) -> Result<Response, Error> {
         let progress = Progress::default();
-        let image = async { self.image(&self.list(address, caller).await?, caller, wanted, &progress).await };
+        let image =
+            async { self.models.image(&self.lister.list(address, caller).await?, caller, wanted, &progress).await };
         let image = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
             let (done, total) = progress.get();
             Error::Busy(format!(
@@ -164,12 +204,13 @@ impl Collections {
         request: &Parts,
     ) -> Result<Response, Error> {
         let repository = address.image_repository();
-        if let Some(listing) =
-            self.listed(|listing| listing.find(object).is_some() && listing.address.image_repository() == repository)
+        if let Some(listing) = self
+            .lister
+            .listed(|listing| listing.find(object).is_some() && listing.address.image_repository() == repository)
         {
             return self.file(&listing, object, caller, request).await;
         }
-        let lines = self.lines(address, Some(&object.0)).await;
+        let lines = self.revisions.lines(address, Some(&object.0)).await;
         if let Some(revision) = revision_of(&lines, &object.0) {
             return self.part(&address.at(revision), Some(&object.0), caller, request).await;
         }
@@ -182,7 +223,7 @@ impl Collections {
             object.0
         ));
         for revision in revisions {
-            match self.list(&address.at(revision), caller).await {
+            match self.lister.list(&address.at(revision), caller).await {
                 Ok(listing) if listing.find(object).is_some() => {
                     return self.file(&listing, object, caller, request).await;
                 }
@@ -204,16 +245,16 @@ impl Collections {
     ) -> Result<Response, Error> {
         let (file, headers) = (listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?, &request.headers);
         if let Address::Put { id, .. } = &listing.address {
-            self.require_unexpired(id).map_err(|error| error.about(&listing.address))?;
+            self.ledger.require_unexpired(id).map_err(|error| error.about(&listing.address))?;
         }
-        let context = self.admit(file, caller).await?;
-        self.note_reader(listing, caller);
+        let context = self.reader.admit(file, caller).await?;
+        self.models.note_reader(listing, caller);
         if let (Origin::Source { name, locator }, true) =
             (Origin::parse(&file.origin), request.method == Method::HEAD && headers.contains_key(CONFIRM))
         {
             // The replicas of a put never evict it.
             if name != PUT_SOURCE {
-                self.sources.confirm(name, locator, &context.credential).await?;
+                self.catalog.confirm(name, locator, &context.credential).await?;
             }
             return Ok([(CONFIRM, "1".to_owned()), (CONTENT_LENGTH.as_str(), file.size.to_string())].into_response());
         }

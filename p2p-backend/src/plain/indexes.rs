@@ -16,12 +16,20 @@ use nydus_registry::control::plain::{Claim, Layers, MAX_INDEX};
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Object, Peer};
 
-use super::listing::File;
-use super::put::ORIGIN;
-use super::{Caller, Collections, Error};
 use crate::cache::document::Document;
-use crate::documents::{SIGNATURE, among_members, is_due};
+use crate::cache::store::Store;
+use crate::collections::listing::File;
+use crate::collections::put::ORIGIN;
+use crate::collections::reading::Reader;
+use crate::collections::writing::Writer;
+use crate::collections::{Caller, Collections, Error};
+use crate::documents::{Documents, SIGNATURE, among_members, is_due};
+use crate::peers::Peers;
+use crate::proxy::Proxy;
+use crate::services::Services;
 use crate::settings::canonical;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 
 /// For the home nodes of all layers of an image, while a pull waits.
 const URGENT: Duration = Duration::from_millis(170);
@@ -56,7 +64,33 @@ fn claim_in(layer: &Digest, body: &[u8]) -> Option<Claim> {
     Some(Claim { layer, diff_id, sha256, size, signer: None, is_held: false }).filter(|claim| file_of(claim).is_ok())
 }
 
-impl Collections {
+/// Finds, serves and signs indexes.
+#[derive(Debug)]
+pub(crate) struct Indexes {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    documents: Arc<Documents>,
+    peers: Arc<Peers>,
+    tasks: Tasks,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    proxy: Arc<Proxy>,
+}
+
+impl Indexes {
+    pub(crate) fn new(services: &Services, collections: &Collections, proxy: &Arc<Proxy>) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            documents: services.documents.clone(),
+            peers: services.peers.clone(),
+            tasks: services.tasks.clone(),
+            reader: collections.reader.clone(),
+            writer: collections.writer.clone(),
+            proxy: proxy.clone(),
+        })
+    }
+
     /// Returns for each layer this node's own index, or else that of a member. With `registry`, only one that an image of that registry may use.
     pub(crate) async fn find_indexes(
         self: &Arc<Self>,
@@ -123,12 +157,12 @@ impl Collections {
     }
 
     pub(crate) async fn index_content(&self, claim: &Claim, request: &Parts) -> Result<Response, Error> {
-        self.content_of(&file_of(claim)?, &Caller::node(), request).await
+        self.reader.content_of(&file_of(claim)?, &Caller::node(), request).await
     }
 
     /// Stores an index that this node has built, and tells the cluster.
     pub(crate) async fn publish_index(&self, claim: &Claim, body: Body) -> Result<(), Error> {
-        self.store(&file_of(claim)?, 0, body).await?;
+        self.writer.store(&file_of(claim)?, 0, body).await?;
         let fields = (digest(&claim.diff_id)?.0, digest(&claim.sha256)?.0, claim.size);
         let body = Bytes::from(postcard::to_allocvec(&fields).expect("numbers can be encoded"));
         let layer = digest(&claim.layer)?;

@@ -11,12 +11,18 @@ use nydus_scheduler::Peer;
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
-use super::ledger::{Record, Replica};
-use super::listing::Listing;
-use super::put::PutId;
-use super::{Caller, Collections, Error, Progress};
 use crate::cache::lock;
 use crate::cluster::{DocumentRequest, PeerRoute};
+use crate::collections::address::Address;
+use crate::collections::ledger::{Ledger, Record, Replica};
+use crate::collections::lister::Lister;
+use crate::collections::listing::Listing;
+use crate::collections::put::PutId;
+use crate::collections::reading::Reader;
+use crate::collections::{Caller, Collections, Error, Progress};
+use crate::peers::Peers;
+use crate::services::Services;
+use crate::tasks::Tasks;
 
 /// Asks a node to hold a put, or to drop it.
 pub(crate) const KEEP: PeerRoute = DocumentRequest::Keep.route();
@@ -29,13 +35,6 @@ const MAX_SILENCES: u32 = 3;
 const LOST_AFTER: Duration = Duration::from_secs(30);
 /// Nodes that are told of a removal at once.
 const CONCURRENCY: usize = 32;
-
-#[derive(Debug, Default)]
-pub(super) struct Replicas {
-    fetching: Mutex<HashMap<PutId, (Arc<Fetch>, AbortHandle)>>,
-    /// Since when holders have been missed.
-    absent: Mutex<HashMap<[u8; 32], Instant>>,
-}
 
 #[derive(Debug, Default)]
 struct Fetch {
@@ -58,7 +57,32 @@ enum Answer {
     Failed(String),
 }
 
-impl Collections {
+/// Holds puts for other nodes, and has them hold those of this one.
+#[derive(Debug)]
+pub(crate) struct Replicas {
+    peers: Arc<Peers>,
+    tasks: Tasks,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    ledger: Arc<Ledger>,
+    fetching: Mutex<HashMap<PutId, (Arc<Fetch>, AbortHandle)>>,
+    /// Since when holders have been missed.
+    absent: Mutex<HashMap<[u8; 32], Instant>>,
+}
+
+impl Replicas {
+    pub(crate) fn new(services: &Services, collections: &Collections) -> Arc<Self> {
+        Arc::new(Self {
+            peers: services.peers.clone(),
+            tasks: services.tasks.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            ledger: collections.ledger.clone(),
+            fetching: Mutex::default(),
+            absent: Mutex::default(),
+        })
+    }
+
     /// Answers [`KEEP`].
     pub(crate) async fn answer_peer(self: Arc<Self>, _: Peer, request: Bytes) -> Option<Bytes> {
         let Request { id, replica } = serde_json::from_slice(&request).ok()?;
@@ -73,24 +97,25 @@ impl Collections {
     async fn hold(self: &Arc<Self>, id: PutId, replica: Replica) -> Result<Answer, Error> {
         let url = id.address().to_string();
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
-            self.change(url, |record| record.iter_mut().for_each(move |record| record.replica = Some(replica.clone())))
+            self.ledger
+                .change(url, |record| record.iter_mut().for_each(move |record| record.replica = Some(replica.clone())))
                 .await?;
             return Ok(Answer::Done);
         }
-        let mut fetching = lock(&self.replicas.fetching);
+        let mut fetching = lock(&self.fetching);
         let (fetch, _) = fetching.entry(id).or_insert_with(|| {
             let (own, fetch) = (self.clone(), Arc::new(Fetch::default()));
             (
                 fetch.clone(),
                 self.tasks.spawn(async move {
                     let held = async {
-                        let listing = own.list(&id.address(), &Caller::node()).await?;
-                        let _reservation = own.reserve(&listing).await?;
-                        own.fetch(&listing, &Caller::node(), &fetch.progress).await?;
-                        own.update(&listing, |record| record.replica = Some(replica)).await
+                        let listing = own.lister.list(&id.address(), &Caller::node()).await?;
+                        let _reservation = own.ledger.reserve(listing.blobs()).await?;
+                        own.reader.fetch(&listing, &Caller::node(), &fetch.progress).await?;
+                        own.ledger.update(&listing, |record| record.replica = Some(replica)).await
                     };
                     match held.await {
-                        Ok(()) => drop(lock(&own.replicas.fetching).remove(&id)),
+                        Ok(()) => drop(lock(&own.fetching).remove(&id)),
                         Err(error) => drop(fetch.failure.get_or_init(|| error.to_string())),
                     }
                 }),
@@ -104,18 +129,18 @@ impl Collections {
 
     /// Removes a put from this node, pinned or not. Returns the freed bytes.
     async fn drop_put(&self, id: PutId) -> Result<u64, Error> {
-        lock(&self.replicas.fetching).remove(&id).inspect(|(_, task)| task.abort());
+        lock(&self.fetching).remove(&id).inspect(|(_, task)| task.abort());
         let (url, mut blobs) = (id.address().to_string(), Vec::new());
-        lock(&self.listings).retain(|listing| !listing.url().starts_with(&url));
+        self.lister.forget(&url);
         for record in self.ledger.records().iter().filter(|record| record.url.starts_with(&url)) {
-            self.change(record.url.clone(), |record| *record = None).await?;
+            self.ledger.change(record.url.clone(), |record| *record = None).await?;
             blobs.extend(record.digests().map(|(digest, _)| digest));
         }
-        Ok(self.delete(blobs).await)
+        Ok(self.ledger.delete(blobs).await)
     }
 
     /// Removes a put from all members that answer.
-    pub(super) async fn drop_everywhere(&self, id: PutId) -> Result<u64, Error> {
+    pub(crate) async fn drop_everywhere(&self, id: PutId) -> Result<u64, Error> {
         let peers: Vec<Peer> = self.peers.other_members().into_iter().map(|(peer, _)| peer).collect();
         futures::stream::iter(peers).for_each_concurrent(CONCURRENCY, |peer| self.ask(peer, id, None).map(drop)).await;
         self.drop_put(id).await
@@ -184,16 +209,16 @@ impl Collections {
             }
             tokio::time::sleep(POLL).await;
         };
-        self.update(listing, |record| record.replica = Some(replica)).await
+        self.ledger.update(listing, |record| record.replica = Some(replica)).await
     }
 
     /// Replaces the lost holders of a put, if this node is the first of those that are left.
-    pub(super) async fn repair(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
+    pub(crate) async fn repair(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
         let (Some(replica), Some(me)) = (&record.replica, self.peers.peer()) else { return Ok(()) };
         let members: BTreeSet<[u8; 32]> =
             self.peers.other_members().iter().map(|(peer, _)| peer.0).chain([me.0]).collect();
         let left: Vec<&[u8; 32]> = {
-            let mut absent = lock(&self.replicas.absent);
+            let mut absent = lock(&self.absent);
             absent.retain(|peer, _| !members.contains(peer));
             let mut is_lost =
                 |peer: &[u8; 32]| absent.entry(*peer).or_insert_with(Instant::now).elapsed() >= LOST_AFTER;
@@ -206,8 +231,8 @@ impl Collections {
         {
             return Ok(());
         }
-        let listing = self.recall(&record.url, &mut Caller::node()).await?;
-        if let super::address::Address::Put { id, .. } = listing.address {
+        let listing = self.lister.recall(&record.url, &mut Caller::node()).await?;
+        if let Address::Put { id, .. } = listing.address {
             self.replicate(&listing, id, replica.wanted, &Progress::default()).await?;
             tracing::info!(url = record.url, replicas = wanted, "a lost replica was replaced");
         }

@@ -3,6 +3,9 @@
 //! A peer's sums do for an image that is named by its digest, which confirms them. For a tag they rest on the peer's signature, and only with
 //! `trust_peer_sums`; the proof then follows in the background.
 
+pub(crate) mod image;
+pub(crate) mod registry;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -14,13 +17,20 @@ use nydus_scheduler::Peer;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::watch;
 
-use super::address::Address;
-use super::image::Image;
-use super::ledger::Claim;
-use super::listing::{Listing, Shape};
-use super::{Caller, Collections, Error, Progress, spelling};
 use crate::cache::lock;
-use crate::documents::{SIGNATURE, among_members, is_due};
+use crate::collections::address::{Address, Addresses};
+use crate::collections::ledger::{Claim, Ledger};
+use crate::collections::lister::Lister;
+use crate::collections::listing::{Listing, Shape};
+use crate::collections::reading::Reader;
+use crate::collections::revisions::Revisions;
+use crate::collections::{Caller, Collections, Error, Progress, spelling};
+use crate::documents::{Documents, SIGNATURE, among_members, is_due};
+use crate::peers::Peers;
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
+use image::Image;
 
 /// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within five minutes.
 const ABANDONED: Duration = Duration::from_secs(900);
@@ -29,14 +39,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_BLOBS: usize = 2048;
 /// Bytes of a bootstrap's layer.
 const MAX_LAYER: u64 = 1 << 30;
-
-#[derive(Debug, Default)]
-pub(super) struct Proofs {
-    /// By the listing's id.
-    running: Mutex<HashMap<Digest, Arc<Proof>>>,
-    /// The last caller of each listing with a pending claim.
-    callers: Mutex<HashMap<String, Caller>>,
-}
 
 #[derive(Debug)]
 struct Proof {
@@ -49,14 +51,50 @@ fn key_of(id: &Digest) -> Digest {
     Digest(blake3::derive_key("shoal documents: the sums of a listing", &id.0))
 }
 
-impl Collections {
+/// Makes images of collections.
+#[derive(Debug)]
+pub(crate) struct Models {
+    driver: Arc<Driver>,
+    documents: Arc<Documents>,
+    peers: Arc<Peers>,
+    tasks: Tasks,
+    addresses: Arc<Addresses>,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    ledger: Arc<Ledger>,
+    revisions: Arc<Revisions>,
+    trusts_sums: bool,
+    /// By the listing's id.
+    running: Mutex<HashMap<Digest, Arc<Proof>>>,
+    /// The last caller of each listing with a pending claim.
+    callers: Mutex<HashMap<String, Caller>>,
+}
+
+impl Models {
+    pub(crate) fn new(services: &Services, collections: &Collections, trusts_sums: bool) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            documents: services.documents.clone(),
+            peers: services.peers.clone(),
+            tasks: services.tasks.clone(),
+            addresses: collections.addresses.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            ledger: collections.ledger.clone(),
+            revisions: collections.revisions.clone(),
+            trusts_sums,
+            running: Mutex::default(),
+            callers: Mutex::default(),
+        })
+    }
+
     async fn build(&self, listing: &Arc<Listing>, sums: Bytes) -> Result<Image, Error> {
         let listing = listing.clone();
         self.tasks.blocking(move || Image::new(&listing, &sums)).await
     }
 
     /// Returns the image of a listing, which has the part `wanted`. A proof goes on when this is dropped.
-    pub(super) async fn image(
+    async fn image(
         self: &Arc<Self>,
         listing: &Arc<Listing>,
         caller: &Caller,
@@ -79,7 +117,7 @@ impl Collections {
         }
         // A manifest can name any blob, and the sums of a blob open it in nydusd's cache.
         if let Address::Artifact { .. } = listing.address {
-            Box::pin(self.admit_all(listing, caller)).await?;
+            Box::pin(self.reader.admit_all(listing, caller)).await?;
         }
         let image = match self.known_sums(listing).await {
             Some(sums) => self.build(listing, sums).await?,
@@ -88,7 +126,8 @@ impl Collections {
                 None => self.build(listing, self.await_proof(listing, caller, progress).await?).await?,
             },
         };
-        self.note_image(&listing.address, &image).await;
+        let parts: Vec<Digest> = image.parts().map(|part| part.digest).collect();
+        self.revisions.note_image(&listing.address, &parts).await;
         match wanted.filter(|wanted| image.part(wanted).is_none()) {
             None => Ok(image),
             Some(wanted) => Err(Error::Missing(format!(
@@ -146,23 +185,23 @@ impl Collections {
             return None;
         }
         // Without a record a restart would forget the proof.
-        let noted = self.update(listing, move |record| _ = record.claims.insert(claim)).await;
+        let noted = self.ledger.update(listing, move |record| _ = record.claims.insert(claim)).await;
         noted.inspect_err(|error| tracing::debug!(url, %error, "a peer's sums are not used")).ok()?;
-        lock(&self.proofs.callers).insert(url, caller.clone());
+        lock(&self.callers).insert(url, caller.clone());
         Some(image)
     }
 
     /// Lets a pending proof of a private listing use the credential of its reader.
-    pub(super) fn note_reader(&self, listing: &Listing, caller: &Caller) {
+    fn note_reader(&self, listing: &Listing, caller: &Caller) {
         if caller.credential.authorization.is_some()
             && self.ledger.get(&listing.url()).is_some_and(|record| record.awaits_proof())
         {
-            lock(&self.proofs.callers).insert(listing.url(), caller.clone());
+            lock(&self.callers).insert(listing.url(), caller.clone());
         }
     }
 
     fn start_proof(self: &Arc<Self>, listing: &Arc<Listing>, caller: &Caller, urgency: Urgency) -> Arc<Proof> {
-        let (id, mut running) = (listing.id(), lock(&self.proofs.running));
+        let (id, mut running) = (listing.id(), lock(&self.running));
         if let Some(proof) = running.get(&id) {
             *lock(&proof.asked) = Instant::now();
             return proof.clone();
@@ -182,7 +221,7 @@ impl Collections {
             };
             tracing::info!(url = listing.url(), size = listing.size(), "reading the files of an image");
             let outcome = tokio::select! {
-                outcome = own.prove(&listing, &caller, urgency, &task.progress) => outcome,
+                outcome = own.reader.prove(&listing, &caller, urgency, &task.progress) => outcome,
                 () = abandoned() => Err(Error::Unavailable("no pull waits for it any more".into())),
             };
             match &outcome {
@@ -198,7 +237,7 @@ impl Collections {
             if is_kept {
                 abandoned().await;
             }
-            lock(&own.proofs.running).remove(&id);
+            lock(&own.running).remove(&id);
         });
         proof
     }
@@ -222,9 +261,9 @@ impl Collections {
     }
 
     /// Starts or continues the proof of a listing with a pending claim.
-    pub(super) async fn follow_claim(self: &Arc<Self>, url: &str) -> Result<(), Error> {
-        let mut caller = lock(&self.proofs.callers).get(url).cloned().unwrap_or_else(Caller::node);
-        let listing = self.recall(url, &mut caller).await?;
+    pub(crate) async fn follow_claim(self: &Arc<Self>, url: &str) -> Result<(), Error> {
+        let mut caller = lock(&self.callers).get(url).cloned().unwrap_or_else(Caller::node);
+        let listing = self.lister.recall(url, &mut caller).await?;
         match self.known_sums(&listing).await {
             Some(sums) => self.judge(&listing, &sums).await,
             None => drop(self.start_proof(&listing, &caller, Urgency::Prefetch)),
@@ -247,14 +286,14 @@ impl Collections {
                  stop them, and remove the image"
             );
         }
-        let judged = self.update(listing, move |record| {
+        let judged = self.ledger.update(listing, move |record| {
             let claims = std::mem::take(&mut record.claims).into_iter().filter(|claim| claim.layer != layer);
             record.claims = claims.map(|claim| Claim { is_refuted: true, ..claim }).collect();
         });
         if let Err(error) = judged.await {
             tracing::warn!(url, %error, "could not record the proof of an image");
         }
-        lock(&self.proofs.callers).remove(&url);
+        lock(&self.callers).remove(&url);
     }
 
     /// Makes the image at a URL, and returns its name. A Nydus image of a registry has one already.
@@ -265,7 +304,7 @@ impl Collections {
         caller: &Caller,
         progress: &Progress,
     ) -> Result<api::Image, Error> {
-        let (address, wanted) = (&listing.address, self.parse(url, &mut caller.clone())?.1);
+        let (address, wanted) = (&listing.address, self.addresses.parse(url, &mut caller.clone())?.1);
         let reference = match (listing.shape, address) {
             (Shape::Layers { bootstrap: Some(_) }, _) => listing.url().replacen("oci://", "", 1),
             _ => {
@@ -273,15 +312,19 @@ impl Collections {
                 // With the commit in its name it can be made again when no node remembers it.
                 let has_commit = matches!(address, Address::Hub { .. }) && spelling::is_part(address.revision());
                 let commit = if has_commit { format!("/{}", address.revision()) } else { String::new() };
-                format!("{}/{}{commit}@sha256:{digest}", self.listen, address.image_repository().unwrap_or_default())
+                format!(
+                    "{}/{}{commit}@sha256:{digest}",
+                    self.addresses.listen,
+                    address.image_repository().unwrap_or_default()
+                )
             }
         };
-        Ok(api::Image { url: listing.url(), reference, mirror: self.listen.to_string() })
+        Ok(api::Image { url: listing.url(), reference, mirror: self.addresses.listen.to_string() })
     }
 
     /// Returns the tar with the bootstrap of the image at a URL.
     pub(crate) async fn layer(self: &Arc<Self>, url: &str, caller: &mut Caller) -> Result<Bytes, Error> {
-        let (wanted, listing) = (self.parse(url, caller)?.1, self.resolve(url, caller).await?);
+        let (wanted, listing) = (self.addresses.parse(url, caller)?.1, self.lister.resolve(url, caller).await?);
         let Shape::Layers { bootstrap: Some(bootstrap) } = listing.shape else {
             return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.layer.bytes);
         };
@@ -289,7 +332,7 @@ impl Collections {
         let file = file.ok_or_else(|| {
             Error::Invalid(format!("{}: its bootstrap is empty, or larger than 1 GiB", listing.address))
         })?;
-        let layer = self.read_all(file, caller).await?;
+        let layer = self.reader.read_all(file, caller).await?;
         if !layer.starts_with(b"\x1f\x8b") {
             return Ok(layer.into());
         }

@@ -16,15 +16,20 @@ use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
 use nydus_scheduler::grid::PIECE;
 use tokio::sync::watch;
 
-use super::address::Address;
-use super::artifact::Platform;
-use super::listing::{File, Listing, Shape};
-use super::{Caller, Collections, Error};
 use crate::cache::lock;
 use crate::cluster::member::{Member, Standing};
+use crate::collections::address::Address;
+use crate::collections::artifact::Platform;
+use crate::collections::lister::Lister;
+use crate::collections::listing::{File, Listing, Shape};
+use crate::collections::reading::Reader;
+use crate::collections::{Caller, Collections, Error};
 use crate::origin::Origin;
-use crate::peers::{Unanswered, host_name};
-use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part};
+use crate::peers::{Peers, Unanswered, host_name};
+use crate::proxy::Proxy;
+use crate::services::Services;
+use crate::sources::catalog::Catalog;
+use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
 use pause::Pause;
 
 /// Orders that a node has at once: one would leave its link idle between them.
@@ -44,7 +49,7 @@ const JOINING: Duration = Duration::from_secs(30);
 pub(crate) type Shown = Arc<Mutex<Report>>;
 
 struct Run<'r> {
-    collections: &'r Collections,
+    preheater: &'r Preheater,
     orders: Vec<Order>,
     /// The number of orders that this node has carried out; none after its failure.
     read: watch::Sender<Option<usize>>,
@@ -76,7 +81,35 @@ fn orders(listing: &Listing) -> Vec<Order> {
     orders
 }
 
-impl Collections {
+/// Leads preheats.
+#[derive(Debug)]
+pub(crate) struct Preheater {
+    peers: Arc<Peers>,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    worker: Arc<Worker>,
+}
+
+impl Preheater {
+    pub(crate) fn new(
+        services: &Services,
+        collections: &Collections,
+        proxy: &Arc<Proxy>,
+        catalog: &Arc<Catalog>,
+        worker: &Arc<Worker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            peers: services.peers.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            proxy: proxy.clone(),
+            catalog: catalog.clone(),
+            worker: worker.clone(),
+        })
+    }
+
     /// Ends when every node has succeeded or failed. Fails only if nothing could begin.
     pub(crate) async fn preheat(
         self: &Arc<Self>,
@@ -85,13 +118,13 @@ impl Collections {
         report: &Shown,
     ) -> Result<Report, Error> {
         caller.platform = asked.platform.as_deref().map(Platform::parse).transpose()?;
-        let listing = self.resolve(&asked.url, &mut caller).await?;
+        let listing = self.lister.resolve(&asked.url, &mut caller).await?;
         if let Address::Put { .. } = listing.address {
             return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
         }
         for file in listing.distinct() {
             if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
-                self.sources.note_name(name, locator, file.object, file.size);
+                self.catalog.note_name(name, locator, file.object, file.size);
             }
         }
         if let Address::Artifact { registry, repository, revision } = &listing.address {
@@ -116,7 +149,7 @@ impl Collections {
         *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
 
         let (read, pause) = (watch::Sender::new(Some(0)), Pause::default());
-        let run = Run { collections: self, orders: orders(&listing), read, report, pause };
+        let run = Run { preheater: self, orders: orders(&listing), read, report, pause };
         let (places, others) = (others.len().min(wanted - usize::from(counts)), Mutex::new(others));
         let followers = join_all((0..places).map(|_| run.fill_place(&others)));
         let (read, _) = tokio::select! {
@@ -181,11 +214,14 @@ impl Run<'_> {
     }
 
     async fn read(&self, listing: &Listing, caller: &Caller) -> Result<(), String> {
-        let own = self.collections;
+        let own = self.preheater;
         // For each part again, because tokens expire.
         let admit = |part: Part| async move {
             let file = listing.find(part.object()).ok_or("a file has left the listing")?;
-            own.admit(file, caller).await.map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
+            own.reader
+                .admit(file, caller)
+                .await
+                .map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
         };
         let attempt = |at: usize| async move {
             own.worker.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
@@ -214,7 +250,7 @@ impl Run<'_> {
                 .and_then(|at| self.orders.get(at)?.parts.first())
                 .filter(|part| is_stalled && part.pieces.is_some());
             let outcome = match part.and_then(|part| listing.find(part.object())) {
-                Some(file) => self.collections.confirm(file, caller).await,
+                Some(file) => self.preheater.reader.confirm(file, caller).await,
                 None => Ok(()),
             };
             failures = if outcome.is_ok() { 0 } else { failures + 1 };
@@ -246,7 +282,7 @@ impl Run<'_> {
     /// A member that does not answer has none; its orders report why.
     async fn watch_demand(&self, member: &Member, known: bool) -> bool {
         let request = vec![u8::from(known)].into();
-        let answer = self.collections.peers.ask_member(member, DEMAND, request, 1).await;
+        let answer = self.preheater.peers.ask_member(member, DEMAND, request, 1).await;
         if answer.is_err() {
             tokio::time::sleep(TRIES.1).await;
         }
@@ -261,7 +297,7 @@ impl Run<'_> {
         }
         let order =
             serde_json::to_vec(&self.orders[at].clone().unscoped()).map_err(|error| failed(&error.to_string()))?;
-        let asked = self.collections.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
+        let asked = self.preheater.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
         let answer = match tokio::time::timeout(TIMEOUT, asked).await {
             Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,
             Ok(Err(Unanswered::Older)) => return Err(State::Unsupported),

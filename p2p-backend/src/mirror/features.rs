@@ -1,0 +1,154 @@
+//! Builds the upper half of the mirror, and gives it its peer routes and its periodic work.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::PeerRoutes;
+use crate::collections::Collections;
+use crate::documents::Documents;
+use crate::models::Models;
+use crate::models::registry::ModelRegistry;
+use crate::pins::Pins;
+use crate::plain::indexes::Indexes;
+use crate::preheat::Preheater;
+use crate::preheat::order::{DEMAND, ORDER, Worker};
+use crate::proxy::Proxy;
+use crate::proxy::logins::Logins;
+use crate::proxy::request::RequestParser;
+use crate::puts::replicas::{KEEP, Replicas};
+use crate::puts::{Puts, SWEEP_INTERVAL};
+use crate::services::Services;
+use crate::settings::Settings;
+use crate::sources::catalog::Catalog;
+use crate::status::Status;
+use crate::tasks::Tasks;
+use crate::{documents, status};
+
+/// What is done for each record of the ledger, again and again.
+#[derive(Clone, Copy)]
+enum Duty {
+    /// Ends what has expired.
+    Expire,
+    /// Follows pending proofs, and replaces lost replicas.
+    Repair,
+    /// Fetches missing blobs, and deletes stray ones.
+    Refill,
+}
+
+impl Duty {
+    fn interval(self) -> Duration {
+        match self {
+            Self::Expire => Duration::from_secs(1),
+            Self::Repair => Duration::from_secs(5),
+            Self::Refill => SWEEP_INTERVAL,
+        }
+    }
+}
+
+/// All that answers callers, peers and the operator.
+#[derive(Debug)]
+pub(super) struct Features {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) logins: Arc<Logins>,
+    pub(super) collections: Collections,
+    pub(super) models: Arc<Models>,
+    pub(super) registry: Arc<ModelRegistry>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) puts: Arc<Puts>,
+    pub(super) pins: Arc<Pins>,
+    pub(super) worker: Arc<Worker>,
+    pub(super) preheater: Arc<Preheater>,
+    pub(super) indexes: Arc<Indexes>,
+    pub(super) status: Arc<Status>,
+}
+
+impl Features {
+    /// `listen` is the bound address for requests.
+    pub(super) async fn open(
+        services: &Services,
+        settings: &Settings,
+        parser: RequestParser,
+        listen: SocketAddr,
+    ) -> Arc<Self> {
+        let proxy = Proxy::new(services, settings, parser);
+        let catalog = Catalog::new(services, settings);
+        let logins = Logins::new(services);
+        let collections = Collections::open(services, settings, listen, &proxy, &catalog, &logins).await;
+        let models = Models::new(services, &collections, settings.trust_peer_sums);
+        let registry = ModelRegistry::new(services, &collections, &proxy, &catalog, &models);
+        let replicas = Replicas::new(services, &collections);
+        let puts = Puts::new(services, &collections, &replicas);
+        let pins = Pins::new(services, &collections, &replicas);
+        let worker = Worker::new(services);
+        let preheater = Preheater::new(services, &collections, &proxy, &catalog, &worker);
+        let indexes = Indexes::new(services, &collections, &proxy);
+        let status = Status::new(services, &proxy);
+        pins.scope_records().await;
+        Arc::new(Self {
+            proxy,
+            catalog,
+            logins,
+            collections,
+            models,
+            registry,
+            replicas,
+            puts,
+            pins,
+            worker,
+            preheater,
+            indexes,
+            status,
+        })
+    }
+
+    pub(super) fn peer_routes(&self, services: &Services) -> PeerRoutes {
+        PeerRoutes::default()
+            .with(documents::GET, &services.documents, Documents::answer_get)
+            .with(documents::OFFER, &services.documents, Documents::answer_offer)
+            .with(KEEP, &self.replicas, Replicas::answer_peer)
+            .with(ORDER, &self.worker, Worker::answer_order)
+            .with(DEMAND, &self.worker, Worker::answer_demand)
+            .with(status::SUMMARY, &self.status, Status::answer_peer)
+    }
+
+    pub(super) fn start(self: &Arc<Self>, tasks: &Tasks) {
+        for duty in [Duty::Expire, Duty::Repair, Duty::Refill] {
+            tasks.spawn(self.clone().repeat(duty, tasks.clone()));
+        }
+        tasks.spawn(self.status.clone().tend());
+    }
+
+    async fn repeat(self: Arc<Self>, duty: Duty, tasks: Tasks) {
+        let mut failing = HashSet::new();
+        loop {
+            tokio::time::sleep(duty.interval()).await;
+            for record in self.collections.ledger.records() {
+                let done = match duty {
+                    Duty::Expire => self.pins.expire(&record).await,
+                    Duty::Repair if record.awaits_proof() => Box::pin(self.models.follow_claim(&record.url)).await,
+                    Duty::Repair => Box::pin(self.replicas.repair(&record)).await,
+                    Duty::Refill => Box::pin(self.pins.refill(&record)).await,
+                };
+                match done {
+                    Ok(()) => drop(failing.remove(&record.url)),
+                    Err(error) if failing.insert(record.url.clone()) => {
+                        tracing::warn!(url = record.url, %error, "could not look after pinned, put or unproved data; retrying");
+                    }
+                    Err(_) => {}
+                }
+            }
+            match duty {
+                Duty::Expire => {
+                    self.puts.end_idle_uploads();
+                    let ledger = self.collections.ledger.clone();
+                    tasks.blocking(move || ledger.release_reservations()).await;
+                }
+                Duty::Repair => {}
+                Duty::Refill => self.puts.sweep().await,
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The life cycle of collections: what is listed, pinned, released, and what ends by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use nydus_registry::control::collections::{Item, Released};
+use nydus_scheduler::Object;
+
+use crate::cache::document::{LOCATOR, seconds_since_1970};
+use crate::cache::store::Store;
+use crate::collections::address::{Address, Addresses};
+use crate::collections::ledger::{Ledger, Record};
+use crate::collections::lister::Lister;
+use crate::collections::listing::Listing;
+use crate::collections::reading::Reader;
+use crate::collections::{Caller, Collections, Error, Progress};
+use crate::documents::Documents;
+use crate::origin::Origin;
+use crate::puts::replicas::Replicas;
+use crate::scope::Scopes;
+use crate::services::Services;
+use crate::tasks::Tasks;
+
+/// Seconds for which a record outlasts its cached blobs.
+const LINGER: u64 = 3600;
+/// The same for one with claims.
+const LINGER_WITH_CLAIMS: u64 = 30 * 86_400;
+
+/// Keeps collections in the cache, and releases them.
+#[derive(Debug)]
+pub(crate) struct Pins {
+    store: Arc<Store>,
+    documents: Arc<Documents>,
+    scopes: Arc<Scopes>,
+    tasks: Tasks,
+    addresses: Arc<Addresses>,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    ledger: Arc<Ledger>,
+    replicas: Arc<Replicas>,
+}
+
+impl Pins {
+    pub(crate) fn new(services: &Services, collections: &Collections, replicas: &Arc<Replicas>) -> Arc<Self> {
+        Arc::new(Self {
+            store: services.store.clone(),
+            documents: services.documents.clone(),
+            scopes: services.scopes.clone(),
+            tasks: services.tasks.clone(),
+            addresses: collections.addresses.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            ledger: collections.ledger.clone(),
+            replicas: replicas.clone(),
+        })
+    }
+
+    /// Gives the blobs of each record the names that its origin's scope demands, so that a pin keeps what callers read.
+    pub(crate) async fn scope_records(&self) {
+        for record in self.ledger.records() {
+            let origin = match self.addresses.parse(&record.url, &mut Caller::node()) {
+                Ok((Address::Artifact { registry, repository, .. }, _)) => {
+                    Origin::Registry { registry: &registry, repo: &repository }.to_string()
+                }
+                Ok((Address::File { source, locator, .. }, _)) => {
+                    Origin::Source { name: &source, locator: &locator }.to_string()
+                }
+                // Its origin has no scope, or has left the configuration.
+                _ => continue,
+            };
+            let name = |digest| self.scopes.object(&origin, Object(digest)).0.to_string();
+            let blobs = record.digests().map(|(digest, size)| (name(digest), size)).collect();
+            let scoped = Record { blobs, ..Record::clone(&record) };
+            if let Err(error) = self.ledger.change(record.url.clone(), |record| *record = Some(scoped)).await {
+                tracing::warn!(url = record.url, %error, "could not update a record; if it is that of a pin, repeat the pin");
+            }
+        }
+    }
+
+    /// Returns the cached and the kept items, and the blobs of each source. Blocks.
+    pub(crate) fn items(&self) -> (Vec<Item>, BTreeMap<String, BTreeSet<String>>) {
+        let (store, mut by_source) = (&self.store, BTreeMap::<String, BTreeSet<String>>::new());
+        let is_listed = |record: &&Arc<Record>| {
+            record.keeps() || !record.claims.is_empty() || record.digests().any(|(blob, _)| store.has(&blob))
+        };
+        let records = self.ledger.records();
+        let mut items: BTreeMap<String, Item> =
+            records.iter().filter(is_listed).map(|record| (record.url.clone(), record.describe())).collect();
+        let recorded: BTreeSet<String> =
+            items.values().filter(|item| !item.url.starts_with("oci:")).flat_map(|item| item.blobs.clone()).collect();
+        for document in self.documents.disk().files() {
+            let Some(blob) = self
+                .scopes
+                .object_of(&document)
+                .filter(|object| store.has(&object.0))
+                .map(|object| object.0.to_string())
+            else {
+                continue;
+            };
+            by_source.entry(document.head.source.clone()).or_default().insert(blob.clone());
+            let Some(mut address) =
+                document.header(LOCATOR).and_then(|locator| self.addresses.of_locator(&document.head.source, locator))
+            else {
+                continue;
+            };
+            if let Address::Hub { path, .. } = &mut address {
+                path.clear();
+            }
+            let url = address.to_string();
+            if !recorded.contains(&blob) || items.contains_key(&url) {
+                let item = items.entry(url.clone()).or_insert_with(|| Item { url, ..Item::default() });
+                item.size += if item.blobs.insert(blob) { document.head.size.unwrap_or(0) } else { 0 };
+            }
+        }
+        (items.into_values().collect(), by_source)
+    }
+
+    /// Fetches a listing, which was found at `url`, and keeps it until `expires`.
+    pub(crate) async fn pin(
+        &self,
+        url: &str,
+        listing: &Listing,
+        expires: Option<u64>,
+        caller: &Caller,
+        progress: &Progress,
+    ) -> Result<Item, Error> {
+        if expires.is_some_and(|expires| expires <= seconds_since_1970()) {
+            return Err(Error::Invalid("the end of the pin is in the past; give another --ttl".into()));
+        }
+        let alias = self.addresses.parse(url, &mut caller.clone())?.0.to_string();
+        let pinned = async {
+            let _reservation = self.ledger.reserve(listing.blobs()).await?;
+            self.reader.fetch(listing, caller, progress).await?;
+            self.ledger
+                .update(listing, move |record| {
+                    record.pinned_until = Some(expires.unwrap_or(u64::MAX));
+                    record.aliases.extend((alias != record.url).then_some(alias));
+                })
+                .await
+        };
+        pinned.await.map_err(|error| error.about(&listing.address))?;
+        self.ledger.item(&listing.url())
+    }
+
+    /// Ends the pins that a URL names. With `removes` their blobs go too, and a put goes from all nodes.
+    pub(crate) async fn release(self: &Arc<Self>, url: &str, removes: bool) -> Result<Released, Error> {
+        // Its source may be gone from the configuration.
+        let address = self.addresses.parse(url, &mut Caller::node()).map(|(address, _)| address).ok();
+        let url = address.as_ref().map_or_else(|| url.to_owned(), Address::to_string);
+        if let Some(Address::Put { id, path }) = address.clone().filter(|_| removes)
+            && path.is_empty()
+        {
+            return Ok(Released { freed: self.replicas.drop_everywhere(id).await?, urls: vec![url] });
+        }
+        let own = self.clone();
+        let (mut items, _) = self.tasks.blocking(move || own.items()).await;
+        // The cache knows commits and digests, so a URL without a revision names them all.
+        let any_revision = address.filter(|address| removes && address.is_default()).map(|address| address.at(""));
+        let is_revision = |url: &str| {
+            self.addresses.parse(url, &mut Caller::node()).is_ok_and(|(it, _)| Some(it.at("")) == any_revision)
+        };
+        items.retain(|item| {
+            (item.url == url || item.aliases.contains(&url) || is_revision(&item.url)) && (item.pinned || removes)
+        });
+        if items.is_empty() {
+            let state = if removes { "cached" } else { "pinned" };
+            return Err(Error::Missing(format!("{url} is not {state} on this node; see `nydusctl cache ls`")));
+        }
+        for item in &items {
+            self.ledger.change(item.url.clone(), |record| record.iter_mut().for_each(unpin)).await?;
+        }
+        let blobs = items
+            .iter()
+            .filter(|_| removes)
+            .flat_map(|item| &item.blobs)
+            .filter_map(|blob| blob.parse().ok())
+            .collect();
+        Ok(Released { freed: self.ledger.delete(blobs).await, urls: items.into_iter().map(|item| item.url).collect() })
+    }
+
+    pub(crate) async fn expire(&self, record: &Record) -> Result<(), Error> {
+        let now = seconds_since_1970();
+        let is_over = move |end: Option<u64>| end.is_some_and(|end| end <= now);
+        if !(is_over(record.pinned_until)
+            || (is_over(record.expires) && (record.replica.is_some() || record.pinned_until.is_none())))
+        {
+            return Ok(());
+        }
+        let changed = self.ledger.change(record.url.clone(), move |record| {
+            record.iter_mut().filter(|record| is_over(record.pinned_until)).for_each(unpin);
+            record.iter_mut().filter(|record| is_over(record.expires)).for_each(|record| record.replica = None);
+            record.take_if(|record| is_over(record.expires) && !record.keeps());
+        });
+        let changed = changed.await;
+        if is_over(record.expires) {
+            let freed = self.ledger.delete(record.digests().map(|(digest, _)| digest).collect()).await;
+            tracing::info!(url = record.url, freed, "a put has expired");
+        }
+        changed
+    }
+
+    /// Fetches again what a kept collection has lost, and forgets one that has left the cache.
+    pub(crate) async fn refill(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
+        let store = &self.store;
+        if !record.keeps() {
+            let linger = if record.claims.is_empty() { LINGER } else { LINGER_WITH_CLAIMS };
+            if record.listed + linger < seconds_since_1970() && !record.digests().any(|(blob, _)| store.has(&blob)) {
+                self.ledger.change(record.url.clone(), |record| drop(record.take_if(|record| !record.keeps()))).await?;
+            }
+        } else if !record
+            .digests()
+            .all(|(blob, size)| store.is_asleep(&blob) || store.held(&blob).is_some_and(|pin| pin.stored() == size))
+        {
+            let listing = self.lister.resolve(&record.url, &mut Caller::node()).await?;
+            if listing.blobs() != record.digests().collect() {
+                return Err(Error::Changed(record.url.clone()));
+            }
+            self.reader.fetch(&listing, &Caller::node(), &Progress::default()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn unpin(record: &mut Record) {
+    (record.pinned_until, record.aliases) = Default::default();
+}
