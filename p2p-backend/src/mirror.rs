@@ -253,7 +253,7 @@ impl Mirror {
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             let routes = self.features.peer_routes(services);
-            bound.start_with(driver.clone(), routes).map_err(failed).ok()
+            bound.start_with(Arc::new(driver.uploader()), routes).map_err(failed).ok()
         });
         driver.start(node).await;
         let upkeep = Upkeep::new(services);

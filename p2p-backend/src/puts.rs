@@ -93,7 +93,7 @@ impl Puts {
         let (_reservation, mut missing) = (self.ledger.reserve(listing.blobs()).await?, BTreeMap::new());
         for file in listing.distinct() {
             let pin = self.writer.pin_of(file).await?;
-            if !self.driver.is_whole(&pin).await {
+            if !self.driver.checker().is_whole(&pin).await {
                 missing.extend(file.sha256.map(|sha256| (sha256.to_string(), pin.next_absent(0).unwrap_or(0) * PIECE)));
             }
         }

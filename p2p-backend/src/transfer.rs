@@ -2,7 +2,7 @@
 //!
 //! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What takes time is a task that
 //! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing`. Local callers come in through
-//! `blob_reader` and `readers`. A node without `[swarm]` runs all of this with an empty view.
+//! `blob_reader`. A node without `[swarm]` runs all of this with an empty view.
 
 pub(crate) mod abandonment;
 mod authorize;
@@ -17,46 +17,55 @@ mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
 mod sparse;
+mod state;
 mod storing;
 mod tombstones;
-mod trust;
-mod upkeep;
 mod uploads;
 pub(crate) mod verification;
 pub(crate) mod view;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
-use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Command, Event, Object, Peer, Scheduler, Time};
-use tokio::sync::{Notify, Semaphore};
+use nydus_scheduler::port::{OutgoingId, ReaderId, Verdict};
+use nydus_scheduler::protocol::{Sum, Urgency};
+use nydus_scheduler::{Access, AuthCache, Command, Event, Object, Peer, PieceState, Scheduler, Time};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::attestations::Attestations;
-use crate::cache::inflight::FetchGroup;
-use crate::cache::pieces::PieceSource;
-use crate::cache::store::{Pin, Store};
-use crate::cluster::Node;
+use crate::cache::inflight::{FetchGroup, InflightPiece};
+use crate::cache::narrow;
+use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
+use crate::cache::store::{Loss, Pin, Store};
 use crate::cluster::identity::Identity;
+use crate::cluster::{Node, SignedAttestation};
 use crate::counters::Metrics;
+use crate::origin::error::UpstreamError;
 use crate::peers::Peers;
 use crate::scope::Scopes;
 use crate::settings::Settings;
 use crate::tasks::Tasks;
 use crate::upstream::Upstreams;
-use inflight::{InflightPieces, Owner};
-use peer_requests::Arrived;
+use authorize::Authorizer;
+use context::FetchContext;
+use filling::Filler;
+use inflight::{Entry, Owner};
+use peer_requests::Requester;
 use rate_limit::Limits;
-use readers::LocalReader;
-use sparse::Backfill;
-use tombstones::Tombstones;
+use readers::{Held, LocalReader};
+use sparse::{Backfill, urgent_part};
+use state::DriverState;
+use storing::Storer;
+use tombstones::{Eraser, Tombstones};
+use uploads::Uploader;
+use verification::Checker;
 
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
@@ -85,25 +94,6 @@ pub(crate) struct Driver {
     refuting: Mutex<HashMap<Digest, CancellationToken>>,
     drained: Notify,
     fills: filling::Fills,
-}
-
-#[derive(Debug)]
-struct DriverState {
-    scheduler: Scheduler,
-    /// Until when [`Driver::run_timers`] sleeps.
-    alarm: Option<Time>,
-    events: VecDeque<Event>,
-    next: u64,
-    inflight: InflightPieces,
-    readers: BTreeMap<ReaderId, LocalReader>,
-    piece_budget: piece_budget::PieceBudget,
-    peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
-    uploads: HashMap<IncomingId, uploads::ResponseWriter>,
-    reads: HashMap<RegistryReadId, registry_reads::Read>,
-    /// Pieces that rest on more than an attestation; only with `trust = "proof"`.
-    proved: HashMap<Digest, Pieces>,
-    /// Pieces from peers whose blob has no known size yet.
-    early: HashMap<(Digest, u32), Arrived>,
 }
 
 impl Driver {
@@ -157,12 +147,12 @@ impl Driver {
                 own.tombstones
                     .read(SystemTime::now())
                     .into_iter()
-                    .for_each(|(object, lasts)| own.add_tombstone(object, lasts));
+                    .for_each(|(object, lasts)| own.eraser().add_tombstone(object, lasts));
             };
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
-            self.tasks.spawn(self.clone().watch_members(self.peers.join(node).watch()));
+            self.tasks.spawn(view::watch_members(self.clone(), self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
@@ -170,7 +160,35 @@ impl Driver {
         }
         self.tasks.spawn(self.clone().run_timers());
 
-        self.tasks.spawn(self.clone().end_abandoned_downloads());
+        self.tasks.spawn(abandonment::end_abandoned_downloads(self.clone()));
+    }
+
+    pub(crate) fn authorizer(self: &Arc<Self>) -> Authorizer {
+        Authorizer { driver: self.clone() }
+    }
+
+    pub(crate) fn checker(self: &Arc<Self>) -> Checker {
+        Checker { driver: self.clone() }
+    }
+
+    pub(crate) fn filler(self: &Arc<Self>) -> Filler {
+        Filler { driver: self.clone() }
+    }
+
+    fn storer(self: &Arc<Self>) -> Storer {
+        Storer { driver: self.clone() }
+    }
+
+    fn requester(self: &Arc<Self>) -> Requester {
+        Requester { driver: self.clone() }
+    }
+
+    pub(crate) fn uploader(self: &Arc<Self>) -> Uploader {
+        Uploader { driver: self.clone() }
+    }
+
+    pub(crate) fn eraser(self: &Arc<Self>) -> Eraser {
+        Eraser { driver: self.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, DriverState> {
@@ -227,41 +245,41 @@ impl Driver {
 
     fn execute(self: &Arc<Self>, state: &mut DriverState, command: Command) {
         match command {
-            Command::Request { outgoing, to, request } => self.request(state, outgoing, to, request),
+            Command::Request { outgoing, to, request } => self.requester().request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {
                 state.peer_requests.remove(&outgoing).into_iter().for_each(|open| open.cancel());
             }
             Command::Reject { outgoing, piece } => drop(state.take_arrived(outgoing, piece)),
-            Command::Read(request) => self.read(state, request),
+            Command::Read(request) => registry_reads::read(self, state, request),
             Command::StopRead { reading } => {
                 state.reads.remove(&reading).into_iter().for_each(|read| read.task.abort());
                 state.release(Owner::Read(reading));
             }
             Command::Attest { object, piece, sum } => self.attest(&object.0, piece, sum),
-            Command::Keep { from, object, piece } => self.keep(state, from, object, piece),
+            Command::Keep { from, object, piece } => self.storer().keep(state, from, object, piece),
             Command::Drop { object, pieces } => self.discard(state, &object.0, &pieces),
-            Command::Verify { object } => self.store.held(&object.0).iter().for_each(|pin| self.verify(pin)),
+            Command::Verify { object } => self.store.held(&object.0).iter().for_each(|pin| self.checker().verify(pin)),
             Command::Trust { object, pieces } => self.note_proof(state, object.0, &pieces),
             Command::Unlink { object } => {
-                self.unlink(object.0);
+                self.eraser().unlink(object.0);
                 self.attestations.forget_all(&object.0);
                 state.proved.remove(&object.0);
             }
-            Command::Answer { incoming, frame } => self.answer(state, incoming, &frame),
+            Command::Answer { incoming, frame } => self.uploader().answer(state, incoming, &frame),
             Command::Send { incoming, object, piece, offset, map } => {
-                self.answer(state, incoming, &map);
-                self.send(state, incoming, object, piece, offset);
+                self.uploader().answer(state, incoming, &map);
+                self.uploader().send(state, incoming, object, piece, offset);
             }
             Command::Abort { incoming } => state.abort_upload(incoming),
             Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
             Command::Check { access } => {
-                self.tasks.spawn(self.clone().check_in_background(access.object, self.clone().check(access)));
+                self.tasks.spawn(self.authorizer().check_in_background(access.object, self.authorizer().check(access)));
             }
             Command::PeerSize { object, size } => tracing::debug!(digest = %object.0, size, "using a peer's size"),
             Command::Grant { want } => state.grant(want),
             Command::Fail { want, pieces, why } => state.fail(want, &pieces, why),
-            Command::Report { to, report } => drop(self.tasks.spawn(self.clone().report(to, report))),
-            Command::Gossip { summary } => self.gossip(&summary),
+            Command::Report { to, report } => drop(self.tasks.spawn(self.requester().report(to, report))),
+            Command::Gossip { summary } => self.requester().gossip(&summary),
             Command::Drained => self.drained.notify_one(),
             Command::Quarantine { peer, misbehavior, object, piece } => {
                 self.metrics.quarantines.inc();
@@ -315,14 +333,6 @@ impl Driver {
         self.store.keep(pin, claim, PieceSource::Registry, || {})
     }
 
-    /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
-    pub(crate) async fn is_whole(self: &Arc<Self>, pin: &Pin) -> bool {
-        let (own, pin) = (self.clone(), pin.clone());
-        self.tasks
-            .blocking(move || own.verify_now(&pin) && pin.stored() == pin.size() && (pin.proved() || !pin.has_check()))
-            .await
-    }
-
     /// Quarantines a peer that has signed false sums of `object`.
     pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
         let state = &mut *self.state();
@@ -361,23 +371,210 @@ impl Driver {
         }
         all
     }
-}
 
-impl DriverState {
-    fn new(scheduler: Scheduler) -> Self {
-        Self {
-            scheduler,
-            alarm: None,
-            events: VecDeque::new(),
-            next: 0,
-            inflight: InflightPieces::default(),
-            readers: BTreeMap::new(),
-            piece_budget: piece_budget::PieceBudget::default(),
-            peer_requests: HashMap::new(),
-            uploads: HashMap::new(),
-            reads: HashMap::new(),
-            proved: HashMap::new(),
-            early: HashMap::new(),
+    pub(crate) fn auth_cache<T>(&self, with: impl FnOnce(&mut AuthCache, Time) -> T) -> T {
+        with(self.state().scheduler.auth_cache(), self.now())
+    }
+
+    /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
+    pub(crate) fn admit(&self, access: &Access, size: u64) {
+        let granted = Event::Checked { access: access.clone(), verdict: Verdict::Granted };
+        self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
+    }
+
+    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something else.
+    ///
+    /// An unproved copy may itself have the wrong size. The store drops it, so none of its bytes reaches the caller.
+    pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
+        if self.store.held(&object.0).is_some_and(|pin| pin.proved() && pin.size() != size) {
+            let reason =
+                format!("size mismatch: the content does not have {size} bytes; is a login page or proxy in between?");
+            return Err(UpstreamError::Invalid { by: by.into(), reason });
+        }
+        Ok(size)
+    }
+
+    /// Starts to fetch the run of absent pieces at the beginning of `within`; empty if another caller was first.
+    fn launch(
+        self: &Arc<Self>,
+        pin: &Pin,
+        context: &Arc<FetchContext>,
+        within: Range<u64>,
+        first: Option<Range<u64>>,
+    ) -> Held {
+        let mut state = self.state();
+        let end = within.clone().find(|piece| self.would_deadlock(&state, context, *piece)).unwrap_or(within.end);
+        let mut reader = LocalReader::new(context, within.start..end, first);
+        let (claims, subscriptions) = pin.blob().claim(within.start..end, &reader.group);
+        if claims.is_empty() {
+            return Held::new();
+        }
+        reader.pieces.end = reader.pieces.start + claims.len() as u32;
+        let (pieces, object) = (reader.pieces.clone(), context.access.object);
+        let (id, event) = state.add_reader(reader, Some(pin));
+        state.piece_budget.add(context, claims.iter().map(Claim::inflight));
+        // Before the commands: the task that is spawned last runs first.
+        self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
+        for (piece, claim) in pieces.clone().zip(claims) {
+            state.inflight.insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
+        }
+        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its attestation as evidence.
+        let lost = pieces.filter(|_| !context.no_peer).map(|piece| Event::Lost { object, piece });
+        self.feed_all(&mut state, lost.chain([event]));
+        (within.start..).zip(subscriptions).collect()
+    }
+
+    /// Tells the scheduler that a caller waits for those of these pieces that are being prefetched.
+    fn raise(&self, pin: &Pin, pieces: Range<u64>) {
+        let (mut state, object, mut wants) = (self.state(), Object(pin.digest()), Vec::new());
+        let DriverState { readers, scheduler, next, .. } = &mut *state;
+        let prefetches = readers.values_mut().filter(|reader| {
+            reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
+        });
+        for reader in prefetches {
+            // A want for a piece that has arrived or failed would fetch it again.
+            let is_due = |piece: &u32| {
+                pieces.contains(&u64::from(*piece))
+                    && scheduler.piece_state(&object, *piece).is_some()
+                    && !reader.raises.iter().any(|(_, raised)| raised.contains(piece))
+            };
+            let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
+            for run in due.chunk_by(|piece, following| piece + 1 == *following) {
+                *next += 1;
+                let (id, run) = (ReaderId(*next), run[0]..run[0] + run.len() as u32);
+                wants.push(reader.want(id, run.clone(), Urgency::Demand, Some(pin)));
+                reader.raises.push((id, run));
+            }
+        }
+        if !wants.is_empty() {
+            self.feed_all(&mut state, wants);
+        }
+    }
+
+    /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
+    fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
+        let own = self.clone();
+        self.tasks.spawn(async move {
+            while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
+                piece.group.left.notified().await;
+            }
+            own.unwant(&mut own.state(), id);
+        });
+    }
+
+    fn unwant(&self, state: &mut DriverState, id: ReaderId) {
+        let raises = state.readers.get_mut(&id).map(|reader| std::mem::take(&mut reader.raises)).unwrap_or_default();
+        let wants = raises.into_iter().map(|(raise, _)| raise).chain([id]);
+        self.feed_all(state, wants.map(|want| Event::Unwant { want }));
+        state.readers.remove(&id);
+        state.release(Owner::Reader(id));
+    }
+
+    /// Whether a download on this node could be waiting for a mirror that a request came through.
+    fn may_deadlock(&self, context: &FetchContext) -> bool {
+        (!context.hops.is_empty() && self.upstreams.links().has_mirrors())
+            || (context.is_relayed_by_cluster() & self.peers.identity().is_some())
+    }
+
+    /// Such a request joins only a download that reads the registry.
+    fn would_deadlock(&self, state: &DriverState, context: &FetchContext, piece: u64) -> bool {
+        let piece_state = || state.scheduler.piece_state(&context.access.object, narrow(piece)?);
+        self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
+    }
+
+    /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
+    pub(crate) fn reads_ranges(&self) -> bool {
+        self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
+    }
+
+    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
+    fn sparse_part(&self, context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
+        let part = urgent_part(context, wanted, extent.clone());
+        // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
+        let is_demand = context.urgency == Urgency::Demand;
+        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.peers.wants_proof());
+        (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
+    }
+
+    fn note_proof(&self, state: &mut DriverState, digest: Digest, pieces: &Pieces) {
+        if self.peers.wants_proof() {
+            state.proved.entry(digest).or_default().extend(pieces);
+            self.proofs_changed.notify_waiters();
+        }
+    }
+
+    fn forget_proof(&self, state: &mut DriverState, digest: &Digest, piece: u32) {
+        state.proved.entry(*digest).and_modify(|proved| _ = proved.remove(piece));
+        self.proofs_changed.notify_waiters();
+    }
+
+    fn is_proved(&self, pin: &Pin, piece: u64) -> bool {
+        let proved = |piece| self.state().proved.get(&pin.digest()).is_some_and(|proved| proved.has(piece));
+        pin.proved() || narrow(piece).is_some_and(proved)
+    }
+
+    fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
+        if let Some(identity) = self.peers.identity() {
+            self.attestations.note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
+        }
+    }
+
+    /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.
+    fn advertise(&self, pin: &Pin) {
+        if let Some(event) = self.peers.identity().and_then(|identity| self.attestations.restore(pin, identity)) {
+            self.feed(event);
+        }
+    }
+
+    fn discard(&self, state: &mut DriverState, digest: &Digest, pieces: &Pieces) {
+        let Some(pin) = self.store.held(digest) else { return };
+        for piece in pieces.iter() {
+            pin.drop_piece(piece.into());
+            self.attestations.forget(digest, piece);
+            self.forget_proof(state, digest, piece);
+        }
+    }
+
+    /// Withdraws lost pieces from the cluster. A peer that asks meanwhile is told that they are gone.
+    async fn report_losses(self: Arc<Self>, mut losses: mpsc::UnboundedReceiver<Loss>) {
+        while let Some(Loss { digest, pieces }) = losses.recv().await {
+            let (mut state, object) = (self.state(), Object(digest));
+            let pin = self.store.held(&digest);
+            // A new download has told the scheduler already.
+            let is_absent =
+                |piece: &u64| pin.as_ref().is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
+            let lost: Vec<u32> = pieces.into_iter().filter(is_absent).filter_map(narrow).collect();
+            lost.iter().for_each(|piece| self.attestations.forget(&digest, *piece));
+            self.feed_all(&mut state, lost.iter().map(|&piece| Event::Lost { object, piece }));
+            if pin.is_none() {
+                self.attestations.forget_blob(&digest);
+                state.proved.remove(&digest);
+                if lost.is_empty() {
+                    state.scheduler.set_aside(object);
+                } else {
+                    state.scheduler.report_lost(object);
+                    self.feed_all(&mut state, []);
+                }
+            }
+        }
+    }
+
+    /// Makes a blob ready for a caller or a peer: wakes it if it sleeps.
+    pub(crate) async fn wake(self: &Arc<Self>, digest: Digest) {
+        self.checker().await_refutation(&digest).await;
+        if self.store.is_asleep(&digest) {
+            let own = self.clone();
+            let wake = move || own.store.wake(&digest, true).iter().for_each(|pin| own.advertise(pin));
+            // It fails only when the runtime shuts down.
+            drop(self.tasks.spawn_blocking(wake).await);
+        }
+    }
+
+    /// Advertises the retained and the most recently read small blobs; the others wake when a peer asks. Blocks.
+    fn advertise_recent(&self) {
+        let (retained, recent) = (self.store.retained(), self.store.recent_asleep());
+        for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
+            self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
         }
     }
 }

@@ -279,11 +279,11 @@ impl Reader {
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
             if let Err(Some(error)) =
-                self.driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
+                self.driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
             {
                 return Err(explain(file, error.into()));
             }
-            if !self.driver.is_whole(&pin).await {
+            if !self.driver.checker().is_whole(&pin).await {
                 return Err(Error::NoRoom(format!(
                     "{:?} could not be cached; check the free space of the mirror's data_dir",
                     file.path

@@ -59,7 +59,7 @@ impl Writer {
             written(last).await?;
         }
         let rest = tokio::time::timeout(IDLE, body.try_any(|bytes| std::future::ready(!bytes.is_empty()))).await;
-        if buffer.is_empty() && matches!(rest, Ok(Ok(false))) && self.driver.is_whole(&pin).await {
+        if buffer.is_empty() && matches!(rest, Ok(Ok(false))) && self.driver.checker().is_whole(&pin).await {
             Ok(())
         } else {
             Err(changed())

@@ -118,7 +118,7 @@ async fn deleted(path: &Path) {
 async fn forget(State(services): State<Services>, Part(digest): Part<String>) -> Reply {
     let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
     let digest = digest.ok_or((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits".into()))?;
-    Ok((StatusCode::ACCEPTED, Json(services.driver.forget(digest))).into_response())
+    Ok((StatusCode::ACCEPTED, Json(services.driver.eraser().forget(digest))).into_response())
 }
 
 async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
@@ -185,7 +185,8 @@ async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
 
 async fn verify(State(services): State<Services>, body: Bytes) -> Reply {
     let blobs = digests(parse::<Verify>(&body)?.blobs)?;
-    blocking(move || services.driver.verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&services))))).await
+    blocking(move || services.driver.checker().verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&services)))))
+        .await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {

@@ -42,11 +42,11 @@ impl ContentStore {
         let digest = blob.digest.parse::<Digest>().ok().filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
         self.offload_copies(blob, &digest)?;
-        let is_wanted = !self.driver.is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
+        let is_wanted = !self.driver.eraser().is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
         }
-        let cached = self.store.held(&digest).filter(|pin| self.driver.verify_now(pin) && pin.proved());
+        let cached = self.store.held(&digest).filter(|pin| self.driver.checker().verify_now(pin) && pin.proved());
         if let Some(pin) = cached {
             let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
             return if pin.is_small() { Ok(false) } else { pin.adopt(blob.daemon, &sums).map(|()| false) };
@@ -60,7 +60,7 @@ impl ContentStore {
         } else {
             self.take_pieces(&pin, blob, sums)?;
         }
-        self.driver.verify_now(&pin);
+        self.driver.checker().verify_now(&pin);
         self.store.report();
         Ok(false)
     }
@@ -71,7 +71,7 @@ impl ContentStore {
         let copies =
             self.store.stated().into_iter().filter(|(name, stated)| stated == digest && !retained.contains_key(name));
         for pin in copies.filter_map(|(name, _)| self.store.held(&name)) {
-            if self.store.is_locked() && !pin.is_small() && self.driver.verify_now(&pin) && pin.proved() {
+            if self.store.is_locked() && !pin.is_small() && self.driver.checker().verify_now(&pin) && pin.proved() {
                 let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
                 pin.adopt(blob.daemon, &sums)?;
             }

@@ -143,7 +143,7 @@ impl Indexes {
             self.driver.wake(name).await;
             if self.documents.get(key_of(&name)).await.is_none_or(|own| is_due(&own) || own.body != *body)
                 && let Some(pin) = self.store.held(&name)
-                && self.driver.is_whole(&pin).await
+                && self.driver.checker().is_whole(&pin).await
             {
                 self.sign_index(key_of(&name), body.clone()).await;
             }

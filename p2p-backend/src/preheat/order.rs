@@ -206,8 +206,11 @@ impl Worker {
         let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));
-        match tokio::time::timeout(limit * 2, self.driver.fill_range(&pin, &context, pieces, Fill::Awaited, || true))
-            .await
+        match tokio::time::timeout(
+            limit * 2,
+            self.driver.filler().fill_range(&pin, &context, pieces, Fill::Awaited, || true),
+        )
+        .await
         {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Some(error))) => Err(error.to_string()),
@@ -220,7 +223,7 @@ impl Worker {
         let digest = part.object().0;
         self.driver.wake(digest).await;
         match self.store.held(&digest) {
-            Some(pin) if self.driver.is_whole(&pin).await => Ok(()),
+            Some(pin) if self.driver.checker().is_whole(&pin).await => Ok(()),
             _ => Err(format!(
                 "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"
             )),

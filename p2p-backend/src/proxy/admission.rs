@@ -163,8 +163,9 @@ impl Proxy {
             Some(asked) if asked.elapsed() < RECHECK => return true,
             Some(asked) => *asked = Instant::now(),
         }
-        self.tasks
-            .spawn(self.driver.clone().check_in_background(content.context.access.object, self.check(content, None)));
+        self.tasks.spawn(
+            self.driver.authorizer().check_in_background(content.context.access.object, self.check(content, None)),
+        );
         true
     }
 
@@ -178,7 +179,7 @@ impl Proxy {
         }
         let own_key = key.clone();
         let check = async move {
-            let answer = proxy.driver.authorize(&context, first).await;
+            let answer = proxy.driver.authorizer().authorize(&context, first).await;
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&proxy.silent).remove(context.registry());
             }

@@ -6,50 +6,38 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nydus_scheduler::{Event, Object};
+use nydus_scheduler::Event;
 use tokio::time::{Instant, sleep};
 
 use super::Driver;
 use crate::origin::error::UpstreamError;
-use crate::tasks::{CALLER_CHECKS, abandoned};
+use crate::tasks::CALLER_CHECKS;
 
-impl Driver {
-    /// Runs an authorization check that outlives its callers. It may read a whole body to learn the size.
-    pub(crate) async fn check_in_background(self: Arc<Self>, object: Object, check: impl Future) {
-        tokio::select! {
-            _ = check => {}
-            () = abandoned(self.upstreams.abandon_after, || self.state().has_early_reader(object)) => self.upstreams.give_up(&object.0),
-        }
-    }
-
-    /// Ends the downloads of each blob that is not awaited, and has been at the same piece for too long.
-    pub(super) async fn end_abandoned_downloads(self: Arc<Self>) {
-        let limit = self.upstreams.abandon_after;
-        let mut unawaited_since = HashMap::new();
-        loop {
-            sleep(limit / CALLER_CHECKS).await;
-            let before = std::mem::take(&mut unawaited_since);
-            let mut state = self.state();
-            let awaited = state.inflight.awaited_blobs();
-            for (object, piece) in state.scheduler.begun_without_peers() {
-                if awaited.contains(&object.0) || state.has_early_reader(object) {
-                    continue;
-                }
-                let since = before.get(&(object, piece)).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() < limit {
-                    unawaited_since.insert((object, piece), since);
-                    continue;
-                }
-                tracing::debug!(digest = %object.0, piece, "slow download without a caller given up");
-                let reason = "the download was slow and had no caller".into();
-                // A fill would claim the pieces again if they were only released.
-                state
-                    .inflight
-                    .fail_blob(&object.0, &Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason }));
-                state.scheduler.give_up(object);
-                self.feed_all(&mut state, [Event::Tick]);
-                self.upstreams.give_up(&object.0);
+/// Ends the downloads of each blob that is not awaited, and has been at the same piece for too long.
+pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
+    let limit = driver.upstreams.abandon_after;
+    let mut unawaited_since = HashMap::new();
+    loop {
+        sleep(limit / CALLER_CHECKS).await;
+        let before = std::mem::take(&mut unawaited_since);
+        let mut state = driver.state();
+        let awaited = state.inflight.awaited_blobs();
+        for (object, piece) in state.scheduler.begun_without_peers() {
+            if awaited.contains(&object.0) || state.has_early_reader(object) {
+                continue;
             }
+            let since = before.get(&(object, piece)).copied().unwrap_or_else(Instant::now);
+            if since.elapsed() < limit {
+                unawaited_since.insert((object, piece), since);
+                continue;
+            }
+            tracing::debug!(digest = %object.0, piece, "slow download without a caller given up");
+            let reason = "the download was slow and had no caller".into();
+            // A fill would claim the pieces again if they were only released.
+            state.inflight.fail_blob(&object.0, &Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason }));
+            state.scheduler.give_up(object);
+            driver.feed_all(&mut state, [Event::Tick]);
+            driver.upstreams.give_up(&object.0);
         }
     }
 }

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use nydus_scheduler::grid::{GROUP, MAX_PIECES, PIECE};
 use nydus_scheduler::port::{ReaderId, Verdict};
-use nydus_scheduler::{Access, AuthCache, Authorization, Event, MAX_READ_PIECES, Object, Time};
+use nydus_scheduler::{Access, Authorization, Event, MAX_READ_PIECES, Object};
 use tokio::sync::oneshot;
 
+use super::Driver;
 use super::context::{ENDLESS, FetchContext};
-use super::peer_requests::Arrived;
 use super::readers::{Held, LocalReader};
-use super::{Driver, DriverState};
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
+use crate::tasks::abandoned;
 use crate::upstream::Call;
 
 /// Interval between checks for a size from a peer.
@@ -61,50 +61,21 @@ impl Drop for EarlyReader<'_> {
     }
 }
 
-impl DriverState {
-    pub(super) fn has_early_reader(&self, object: Object) -> bool {
-        self.readers.values().any(|reader| reader.is_early && reader.context.access.object == object)
-    }
-
-    fn take_early(&mut self, object: Object) -> Vec<(u32, Arrived)> {
-        self.early
-            .extract_if(|(digest, _), _| *digest == object.0)
-            .map(|((_, piece), arrived)| (piece, arrived))
-            .collect()
-    }
+/// Finds out whether callers may read blobs.
+#[derive(Debug, Clone)]
+pub(crate) struct Authorizer {
+    pub(super) driver: Arc<Driver>,
 }
 
-impl Driver {
-    pub(crate) fn auth_cache<T>(&self, with: impl FnOnce(&mut AuthCache, Time) -> T) -> T {
-        with(self.state().scheduler.auth_cache(), self.now())
-    }
-
-    /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
-    pub(crate) fn admit(&self, access: &Access, size: u64) {
-        let granted = Event::Checked { access: access.clone(), verdict: Verdict::Granted };
-        self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
-    }
-
-    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something else.
-    ///
-    /// An unproved copy may itself have the wrong size. The store drops it, so none of its bytes reaches the caller.
-    pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
-        if self.store.held(&object.0).is_some_and(|pin| pin.proved() && pin.size() != size) {
-            let reason =
-                format!("size mismatch: the content does not have {size} bytes; is a login page or proxy in between?");
-            return Err(UpstreamError::Invalid { by: by.into(), reason });
-        }
-        Ok(size)
-    }
-
+impl Authorizer {
     /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight by then.
     pub(crate) async fn authorize(
-        self: &Arc<Self>,
+        &self,
         context: &Arc<FetchContext>,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Arc<UpstreamError>> {
         // A request that came through a mirror must not share a check that may be waiting for that mirror.
-        if let Some(first) = first.filter(|_| !context.no_peer && !self.may_deadlock(context))
+        if let Some(first) = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context))
             && let Some(granted) = self.authorize_reading(context, &first).await?
         {
             return Ok(granted);
@@ -114,35 +85,35 @@ impl Driver {
 
     /// None if the registry still has to state the size.
     async fn authorize_reading(
-        self: &Arc<Self>,
+        &self,
         context: &Arc<FetchContext>,
         first: &Range<u64>,
     ) -> Result<Option<(u64, Held)>, Arc<UpstreamError>> {
-        let (object, pin) = (context.access.object, self.store.held(&context.digest()));
+        let (object, pin) = (context.access.object, self.driver.store.held(&context.digest()));
         let (pieces, part) = self.first_pieces(context, first, pin.as_ref());
         let (mut reader, (sender, verdict)) = (LocalReader::new(context, pieces.clone(), part), oneshot::channel());
         (reader.verdict, reader.is_early) = (Some(sender), true);
         let group = reader.group.clone();
-        let (id, event) = self.state().add_reader(reader, pin.as_ref());
+        let (id, event) = self.driver.state().add_reader(reader, pin.as_ref());
         drop(pin);
-        let mut early = EarlyReader { driver: self, id, object, claimed: Vec::new() };
-        self.feed(event);
+        let mut early = EarlyReader { driver: &self.driver, id, object, claimed: Vec::new() };
+        self.driver.feed(event);
         verdict.await.expect("the sender lives as long as `early`")?;
 
-        let mut state = self.state();
+        let mut state = self.driver.state();
         // Only the registry can say that a range is beyond the end.
         let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
         let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else { return Ok(None) };
         // The known size may be from the answer to another caller.
-        let grant = state.scheduler.auth_cache().lookup(&context.access, self.now());
+        let grant = state.scheduler.auth_cache().lookup(&context.access, self.driver.now());
         if matches!(grant, Authorization::Fresh(Some(granted)) if granted != size) {
             return Ok(None);
         }
-        let Some(pin) = self.store.pin(object.0, size) else { return Ok(Some((size, Held::new()))) };
+        let Some(pin) = self.driver.store.pin(object.0, size) else { return Ok(Some((size, Held::new()))) };
         for (piece, arrived) in state.take_early(object) {
-            self.keep_arrived(&mut state, &pin, piece, arrived);
+            self.driver.storer().keep_arrived(&mut state, &pin, piece, arrived);
         }
-        self.feed_all(&mut state, []);
+        self.driver.feed_all(&mut state, []);
         drop(state);
 
         let mut held = Held::new();
@@ -154,7 +125,7 @@ impl Driver {
                 held.push(begun);
                 continue;
             }
-            let launched = self.launch(&pin, context, piece..pieces.end, None);
+            let launched = self.driver.launch(&pin, context, piece..pieces.end, None);
             match pin.look(piece) {
                 PieceLookup::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
                 _ if launched.is_empty() => held.extend(early.take_begun(piece)),
@@ -163,7 +134,7 @@ impl Driver {
         }
         let inflight = held.iter().map(|(_, subscription)| subscription.piece.clone());
         early.claimed = inflight.filter(|piece| Arc::ptr_eq(&piece.group, &group)).collect();
-        self.state().piece_budget.add(context, early.claimed.iter());
+        self.driver.state().piece_budget.add(context, early.claimed.iter());
         Ok(Some((size, held)))
     }
 
@@ -175,28 +146,30 @@ impl Driver {
         pin: Option<&Pin>,
     ) -> (Range<u64>, Option<Range<u64>>) {
         let (start, end) = (first.start / PIECE, first.end.min(pin.map_or(u64::MAX, |pin| pin.size())).div_ceil(PIECE));
-        let has_peers = self.state().scheduler.has_peers();
+        let has_peers = self.driver.state().scheduler.has_peers();
         let end = end.min(match has_peers {
             // Unproved pieces would be read from the registry by each node.
-            _ if start >= MAX_PIECES.into() || (self.peers.wants_proof() && !context.verifies) => return (0..0, None),
+            _ if start >= MAX_PIECES.into() || (self.driver.peers.wants_proof() && !context.verifies) => {
+                return (0..0, None);
+            }
             false => start + u64::from(MAX_READ_PIECES),
             // Peers refuse a request that reaches beyond the end.
             true if end > MAX_PIECES.into() => start + 1,
             true => (start + 1).next_multiple_of(GROUP.into()),
         });
-        let end = end.min(start + self.state().room_ahead(context).max(1));
+        let end = end.min(start + self.driver.state().room_ahead(context).max(1));
         let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
         let Some(start) = (start..end).find(is_absent) else { return (0..0, None) };
         let extent = pin.map_or(start * PIECE..(start + 1) * PIECE, |pin| pin.extent(start));
-        let part = self.sparse_part(context, first, extent);
+        let part = self.driver.sparse_part(context, first, extent);
         (start..(start + 1..end).find(|piece| part.is_some() || !is_absent(piece)).unwrap_or(end), part)
     }
 
     /// Carries out [`Command::Check`](nydus_scheduler::Command::Check).
-    pub(super) async fn check(self: Arc<Self>, access: Access) {
+    pub(super) async fn check(self, access: Access) {
         loop {
             let (context, read) = {
-                let state = self.state();
+                let state = self.driver.state();
                 let waits = |reader: &&LocalReader| reader.verdict.is_some() && reader.context.access == access;
                 let Some(reader) = state.readers.values().find(waits) else { return };
                 (reader.context.clone(), state.reads.values().find_map(|read| read.pending_verdict(&access)))
@@ -212,21 +185,22 @@ impl Driver {
     /// Asks the upstreams, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
     async fn probe(&self, context: &FetchContext, asks_peers: bool) -> Result<u64, Arc<UpstreamError>> {
         let (access, object) = (context.access.clone(), context.access.object);
-        let cached = self.store.held(&object.0).map(|pin| pin.size());
-        let size = cached.filter(|_| !self.state().scheduler.size_is_claimed(&object));
-        let takes_all = self.state().scheduler.takes_unranged(object);
+        let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
+        let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
+        let takes_all = self.driver.state().scheduler.takes_unranged(object);
         let call = Call { size, takes_all, authorizes: true, ..context.call() };
-        let mut probed = self.upstreams.probe().size(&call, context.no_peer).await;
+        let mut probed = self.driver.upstreams.probe().size(&call, context.no_peer).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
             if asks_peers && let Some(size) = self.size_from_peers(object).await {
-                self.feed(Event::Checked { access, verdict: Verdict::Granted });
+                self.driver.feed(Event::Checked { access, verdict: Verdict::Granted });
                 return Ok(size);
             }
-            probed = self.upstreams.probe().size(&Call { takes_all: true, ..call }, context.no_peer).await;
+            probed = self.driver.upstreams.probe().size(&Call { takes_all: true, ..call }, context.no_peer).await;
         }
         let probed = probed.and_then(|size| supported(size, context.registry()));
-        let probed = probed.and_then(|size| self.agreed_size(object, size, context.registry())).map_err(Arc::new);
-        let mut state = self.state();
+        let probed =
+            probed.and_then(|size| self.driver.agreed_size(object, size, context.registry())).map_err(Arc::new);
+        let mut state = self.driver.state();
         let verdict = match &probed {
             Ok(size) => {
                 state.events.push_back(Event::Sized { object, size: *size });
@@ -237,17 +211,17 @@ impl Driver {
                 if error.is_refusal() { Verdict::Denied } else { Verdict::Unknown }
             }
         };
-        self.feed_all(&mut state, [Event::Checked { access, verdict }]);
+        self.driver.feed_all(&mut state, [Event::Checked { access, verdict }]);
         probed
     }
 
     /// None if pieces come without a size, or the readers have left.
     async fn size_from_peers(&self, object: Object) -> Option<u64> {
-        let end = Instant::now() + self.upstreams.whole_blob();
-        self.feed(Event::SizeUnknown { object });
-        while !self.peers.wants_proof() && Instant::now() < end {
+        let end = Instant::now() + self.driver.upstreams.whole_blob();
+        self.driver.feed(Event::SizeUnknown { object });
+        while !self.driver.peers.wants_proof() && Instant::now() < end {
             {
-                let state = self.state();
+                let state = self.driver.state();
                 let size = state.scheduler.undoubted_size(&object);
                 if size.is_some()
                     || state.early.keys().any(|(digest, _)| *digest == object.0)
@@ -259,6 +233,14 @@ impl Driver {
             tokio::time::sleep(SIZE_POLL).await;
         }
         None
+    }
+
+    /// Runs an authorization check that outlives its callers. It may read a whole body to learn the size.
+    pub(crate) async fn check_in_background(self, object: Object, check: impl Future) {
+        tokio::select! {
+            _ = check => {}
+            () = abandoned(self.driver.upstreams.abandon_after, || self.driver.state().has_early_reader(object)) => self.driver.upstreams.give_up(&object.0),
+        }
     }
 }
 

@@ -76,7 +76,7 @@ impl BlobReader {
         held: Held,
     ) -> Self {
         pin.is_relied_on.fetch_or(!context.verifies, Ordering::SeqCst);
-        driver.verify(&pin);
+        driver.checker().verify(&pin);
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
         let held: BTreeMap<u64, PieceSubscription> =
@@ -128,7 +128,7 @@ impl BlobReader {
 
     /// Has the rest of its blob fetched in the background.
     pub(crate) fn prefetch_rest(&self) {
-        self.driver.fill_later(&self.pin, &self.context);
+        self.driver.filler().fill_later(&self.pin, &self.context);
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -228,7 +228,7 @@ impl BlobReader {
             Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",
             Some(Rejection::Object) => {
                 tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
-                self.driver.refute(&self.pin);
+                self.driver.checker().refute(&self.pin);
                 "digest mismatch: the end is held back, and the next request fetches it again"
             }
         };

@@ -38,29 +38,35 @@ pub(crate) enum Fill {
     Background,
 }
 
-impl Driver {
+/// Fetches pieces that no caller reads.
+#[derive(Debug, Clone)]
+pub(crate) struct Filler {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Filler {
     /// Fetches the rest of a blob in the background, once at a time, while the disk has more than `keep_free`.
-    pub(super) fn fill_later(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
-        if !context.hops.is_empty() || !lock(&self.fills.blobs).insert(pin.digest()) {
+    pub(super) fn fill_later(&self, pin: &Pin, context: &FetchContext) {
+        if !context.hops.is_empty() || !lock(&self.driver.fills.blobs).insert(pin.digest()) {
             return;
         }
         let (own, pin) = (self.clone(), pin.clone());
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() });
-        self.tasks.spawn(async move {
-            if let Ok(_turn) = own.fills.turns.acquire().await {
-                let has_room = || !own.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
+        self.driver.tasks.spawn(async move {
+            if let Ok(_turn) = own.driver.fills.turns.acquire().await {
+                let has_room = || !own.driver.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
                 if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room).await {
                     tracing::debug!(path = context.path, ?error, "prefetch of a blob ended early");
                 }
             }
-            lock(&own.fills.blobs).remove(&pin.digest());
+            lock(&own.driver.fills.blobs).remove(&pin.digest());
         });
     }
 
     /// Fetches those of `pieces` that are missing, while their blob fits and `may_go_on`. Fails without a cause if one is not cached.
     /// `context` has no hops.
     pub(crate) async fn fill_range(
-        self: &Arc<Self>,
+        &self,
         pin: &Pin,
         context: &Arc<FetchContext>,
         Range { start: mut piece, end }: Range<u64>,
@@ -73,10 +79,10 @@ impl Driver {
                     piece += 1;
                     continue;
                 }
-                _ if !(self.store.fits(pin.size()) && may_go_on()) => return Err(None),
+                _ if !(self.driver.store.fits(pin.size()) && may_go_on()) => return Err(None),
                 PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
                 PieceLookup::Absent => {
-                    self.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
+                    self.driver.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
                 }
             };
             if fill == Fill::Background {

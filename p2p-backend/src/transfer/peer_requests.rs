@@ -36,7 +36,7 @@ pub(super) struct PeerRequest {
     to: Peer,
     task: AbortHandle,
     /// Complete pieces that the scheduler has yet to accept or reject.
-    arrived: HashMap<u32, Arrived>,
+    pub(super) arrived: HashMap<u32, Arrived>,
 }
 
 /// A completely received piece.
@@ -53,12 +53,6 @@ pub(super) struct Arrived {
 impl PeerRequest {
     pub(super) fn cancel(self) {
         self.task.abort();
-    }
-}
-
-impl DriverState {
-    pub(super) fn take_arrived(&mut self, id: OutgoingId, piece: u32) -> Option<Arrived> {
-        self.peer_requests.get_mut(&id)?.arrived.remove(&piece)
     }
 }
 
@@ -84,15 +78,15 @@ struct Receiver {
     coming: Option<PartialPiece>,
 }
 
-impl Driver {
-    pub(super) fn request(
-        self: &Arc<Self>,
-        state: &mut DriverState,
-        outgoing: OutgoingId,
-        to: Peer,
-        request: PieceRequest,
-    ) {
-        let member = self.peers.node().and_then(|node| find(&node.table(), &to));
+/// Sends the scheduler's messages to peers.
+#[derive(Debug, Clone)]
+pub(super) struct Requester {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Requester {
+    pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
+        let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
             state.events.push_back(Event::Ended { outgoing, end: End::Refused });
             return;
@@ -100,31 +94,32 @@ impl Driver {
         tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
         let own = self.clone();
         let mut receiver = Receiver {
-            driver: self.clone(),
+            driver: self.driver.clone(),
             outgoing,
             object: request.object,
             size: request.size,
             size_at_peer: None,
             coming: None,
         };
-        let task = self.tasks.spawn(async move {
+        let task = self.driver.tasks.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
-            let Some(node) = own.peers.node() else { return };
-            let end = match node.request_with(&member, request.encode().into(), &|| own.connecting(outgoing)).await {
-                Ok(answer) => receiver.receive(answer).await,
-                Err(error) => {
-                    tracing::debug!(%to, %error, "piece request failed");
-                    match error {
-                        RequestError::Status { .. } => End::Declined,
-                        // An overloaded peer looks the same. A dead one refuses the next connection.
-                        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
-                        RequestError::Http(_) => End::Broken,
-                        _ => End::Refused,
+            let Some(node) = own.driver.peers.node() else { return };
+            let end =
+                match node.request_with(&member, request.encode().into(), &|| own.driver.connecting(outgoing)).await {
+                    Ok(answer) => receiver.receive(answer).await,
+                    Err(error) => {
+                        tracing::debug!(%to, %error, "piece request failed");
+                        match error {
+                            RequestError::Status { .. } => End::Declined,
+                            // An overloaded peer looks the same. A dead one refuses the next connection.
+                            RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
+                            RequestError::Http(_) => End::Broken,
+                            _ => End::Refused,
+                        }
                     }
-                }
-            };
+                };
             receiver.end(end);
         });
         state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
@@ -132,15 +127,15 @@ impl Driver {
 
     /// Whether a registry read overlaps the request.
     fn reads(&self, request: &PieceRequest) -> bool {
-        let state = self.state();
+        let state = self.driver.state();
         request
             .mask
             .pieces(request.group)
             .any(|piece| state.reads.values().any(|read| read.covers(request.object, piece)))
     }
 
-    pub(super) async fn report(self: Arc<Self>, to: Peer, report: Report) {
-        let Some(node) = self.peers.node() else { return };
+    pub(super) async fn report(self, to: Peer, report: Report) {
+        let Some(node) = self.driver.peers.node() else { return };
         let Some(member) = find(&node.table(), &to) else { return };
         match tokio::time::timeout(REPORT_TIMEOUT, node.report(&member, report.encode().into())).await {
             Ok(Ok(())) => {}
@@ -150,9 +145,9 @@ impl Driver {
     }
 
     pub(super) fn gossip(&self, summary: &Summary) {
-        let Some(node) = self.peers.node() else { return };
-        self.save_tombstones(&summary.forgotten);
-        node.gossip(self.tombstones.audience(&summary.forgotten), summary.encode().into());
+        let Some(node) = self.driver.peers.node() else { return };
+        self.driver.eraser().save_tombstones(&summary.forgotten);
+        node.gossip(self.driver.tombstones.audience(&summary.forgotten), summary.encode().into());
     }
 }
 

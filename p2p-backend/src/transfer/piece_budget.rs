@@ -7,14 +7,13 @@ use std::sync::{Arc, Weak};
 
 use nydus_scheduler::MAX_READ_PIECES;
 
-use super::DriverState;
 use super::context::FetchContext;
 use crate::cache::inflight::InflightPiece;
 
 /// Pieces that are fetched ahead of one caller.
 pub(super) const WINDOW: u64 = MAX_READ_PIECES as u64;
 /// The same for all callers together.
-const BUDGET: u64 = 8 * WINDOW;
+pub(super) const BUDGET: u64 = 8 * WINDOW;
 
 /// The pieces that count against the budget.
 #[derive(Debug, Default)]
@@ -28,21 +27,12 @@ impl PieceBudget {
             self.0.retain(is_in_memory);
         }
     }
+
+    pub(super) fn used(&self) -> usize {
+        self.0.iter().filter(|piece| is_in_memory(piece)).count()
+    }
 }
 
 fn is_in_memory(piece: &Weak<InflightPiece>) -> bool {
     piece.upgrade().is_some_and(|piece| !piece.is_stored())
-}
-
-impl DriverState {
-    /// Returns how many pieces a caller may start to fetch at once. The one that it waits for is never refused.
-    pub(super) fn room_ahead(&self, context: &FetchContext) -> u64 {
-        if context.verifies {
-            return WINDOW;
-        }
-        let unclaimed = self.readers.values().filter(|reader| reader.is_early && !reader.context.verifies);
-        let claimed = self.piece_budget.0.iter().filter(|piece| is_in_memory(piece)).count();
-        let used = claimed + unclaimed.map(|reader| reader.pieces.len()).sum::<usize>();
-        BUDGET.saturating_sub(used as u64).min(WINDOW)
-    }
 }

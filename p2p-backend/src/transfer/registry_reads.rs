@@ -19,6 +19,7 @@ use super::authorize::supported;
 use super::context::FetchContext;
 use super::filling::Fill;
 use super::inflight::{Entry, Owner};
+use super::sparse::read_sparse;
 use super::storing::READERS_FIRST;
 use super::{Driver, DriverState};
 use crate::cache::blob::Hold;
@@ -75,38 +76,36 @@ pub(super) struct Body {
     buffered: Bytes,
 }
 
-impl Driver {
-    pub(super) fn read(self: &Arc<Self>, state: &mut DriverState, request: ReadRequest) {
-        let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
-        let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
-        let is_reachable = request.upstream == Upstream::Registry
-            || has_mirrors && self.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
-        let is_permitted = self.scopes.permits(&access.origin, access.object);
-        let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
-            return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
-        };
-        let mut first = None;
-        for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
-            let theirs = &reader.context;
-            // A token goes only to the repository that its caller named.
-            if theirs.access == access {
-                (context.key, context.credential) = (theirs.key, theirs.credential.clone());
-            }
-            if theirs.hops.len() > context.hops.len() {
-                context.hops.clone_from(&theirs.hops);
-            }
-            (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
-            first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
+pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
+    let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
+    let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
+    let is_reachable = request.upstream == Upstream::Registry
+        || has_mirrors && driver.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
+    let is_permitted = driver.scopes.permits(&access.origin, access.object);
+    let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
+        return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
+    };
+    let mut first = None;
+    for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
+        let theirs = &reader.context;
+        // A token goes only to the repository that its caller named.
+        if theirs.access == access {
+            (context.key, context.credential) = (theirs.key, theirs.credential.clone());
         }
-        tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
-        let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
-        let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
-        let (prefix, answered) = (resumed.map(|piece| piece.segments()).unwrap_or_default(), CancellationToken::new());
-        let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
-        let transfer =
-            Transfer { driver: self.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
-        state.reads.insert(id, Read { task: self.tasks.spawn(transfer.run(first)), request, answered });
+        if theirs.hops.len() > context.hops.len() {
+            context.hops.clone_from(&theirs.hops);
+        }
+        (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
+        first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
     }
+    tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
+    let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
+    let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
+    let (prefix, answered) = (resumed.map(|piece| piece.segments()).unwrap_or_default(), CancellationToken::new());
+    let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
+    let transfer =
+        Transfer { driver: driver.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
+    state.reads.insert(id, Read { task: driver.tasks.spawn(transfer.run(first)), request, answered });
 }
 
 impl Drop for Transfer {
@@ -118,7 +117,7 @@ impl Drop for Transfer {
 impl Transfer {
     async fn run(self, first: Option<Range<u64>>) {
         let outcome = match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
-            Some((first, memory)) => self.read_sparse(first, memory).await,
+            Some((first, memory)) => read_sparse(&self, first, memory).await,
             None => self.read_in_order().await,
         };
         let (mut state, id) = (self.driver.state(), self.request.reading);
@@ -235,7 +234,7 @@ impl Transfer {
         let (driver, pin) = (self.driver.clone(), pin.clone());
         // Its readers see their own failures.
         self.driver.tasks.spawn(async move {
-            drop(driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
+            drop(driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
         });
     }
 

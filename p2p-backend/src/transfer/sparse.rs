@@ -11,12 +11,10 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::ReadEnd;
-use nydus_scheduler::protocol::Urgency;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Driver;
 use super::context::FetchContext;
 use super::registry_reads::{Body, Transfer};
 use crate::origin::error::UpstreamError;
@@ -40,27 +38,6 @@ pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: R
     let skips_start = wanted.start.saturating_sub(extent.start) >= MIN_REMAINDER;
     let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= MIN_REMAINDER;
     (if skips_start { wanted.start } else { extent.start })..(if skips_end { wanted.end } else { extent.end })
-}
-
-impl Driver {
-    /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
-    pub(crate) fn reads_ranges(&self) -> bool {
-        self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
-    }
-
-    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
-    pub(super) fn sparse_part(
-        &self,
-        context: &FetchContext,
-        wanted: &Range<u64>,
-        extent: Range<u64>,
-    ) -> Option<Range<u64>> {
-        let part = urgent_part(context, wanted, extent.clone());
-        // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
-        let is_demand = context.urgency == Urgency::Demand;
-        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.peers.wants_proof());
-        (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
-    }
 }
 
 /// Limits incomplete pieces, and decides when they are completed.
@@ -156,73 +133,70 @@ impl Unrequested {
     }
 }
 
-impl Transfer {
-    /// Reads the request's one piece, beginning with the bytes `first` of the blob.
-    pub(super) async fn read_sparse(
-        &self,
-        first: Range<u64>,
-        memory: OwnedSemaphorePermit,
-    ) -> Result<ReadEnd, UpstreamError> {
-        let (piece, backfill) = (self.request.pieces.start, &self.driver.backfill);
-        let latest = Instant::now() + if self.context.verifies { MAX_BACKFILL_DELAY } else { Duration::ZERO };
-        let urgent = backfill.hold_back();
-        // With a known size, further callers' ranges are requested without waiting for the first answer.
-        let (pin, opened) = match self.request.size.and_then(|size| self.driver.store.pin(self.request.object.0, size))
-        {
-            Some(pin) => (pin, None),
-            None => match self.open(first.clone(), self.request.size).await? {
-                Some((pin, body)) => (pin, Some(body)),
-                None => return Ok(ReadEnd::RangesIgnored),
-            },
-        };
-        let (extent, size) = (pin.extent(piece.into()), pin.size());
-        let Some(inflight) = self.take_over(&pin, piece, &[]).await else { return Ok(ReadEnd::Finished) };
-        self.hold(piece, Some(memory));
-        let begin = |range, opened, urgent| self.read_range(range, size, opened, urgent);
-        let mut unrequested = Unrequested(vec![extent.clone()]);
-        let first = unrequested.take(&first).pop().map(|first| begin(first, opened, Some(urgent)));
-        let (mut transfers, mut requests, mut _turn) = (FuturesUnordered::from_iter(first), 1, None);
-        while !(transfers.is_empty() && unrequested.0.is_empty()) {
-            let is_idle = transfers.is_empty();
-            tokio::select! {
-                Some(done) = transfers.next() => done?,
-                demands = inflight.demands() => {
-                    let mut ranges: Vec<_> = demands.iter().flat_map(|range| unrequested.take(range)).collect();
-                    requests += ranges.len();
-                    if requests > MAX_REQUESTS {
-                        ranges.extend(unrequested.take(&extent));
-                    }
-                    transfers.extend(ranges.into_iter().map(|range| begin(range, None, Some(backfill.hold_back()))));
+/// Reads the request's one piece, beginning with the bytes `first` of the blob.
+pub(super) async fn read_sparse(
+    read: &Transfer,
+    first: Range<u64>,
+    memory: OwnedSemaphorePermit,
+) -> Result<ReadEnd, UpstreamError> {
+    let (piece, backfill) = (read.request.pieces.start, &read.driver.backfill);
+    let latest = Instant::now() + if read.context.verifies { MAX_BACKFILL_DELAY } else { Duration::ZERO };
+    let urgent = backfill.hold_back();
+    // With a known size, further callers' ranges are requested without waiting for the first answer.
+    let (pin, opened) = match read.request.size.and_then(|size| read.driver.store.pin(read.request.object.0, size)) {
+        Some(pin) => (pin, None),
+        None => match read.open(first.clone(), read.request.size).await? {
+            Some((pin, body)) => (pin, Some(body)),
+            None => return Ok(ReadEnd::RangesIgnored),
+        },
+    };
+    let (extent, size) = (pin.extent(piece.into()), pin.size());
+    let Some(inflight) = read.take_over(&pin, piece, &[]).await else { return Ok(ReadEnd::Finished) };
+    read.hold(piece, Some(memory));
+    let begin = |range, opened, urgent| read_range(read, range, size, opened, urgent);
+    let mut unrequested = Unrequested(vec![extent.clone()]);
+    let first = unrequested.take(&first).pop().map(|first| begin(first, opened, Some(urgent)));
+    let (mut transfers, mut requests, mut _turn) = (FuturesUnordered::from_iter(first), 1, None);
+    while !(transfers.is_empty() && unrequested.0.is_empty()) {
+        let is_idle = transfers.is_empty();
+        tokio::select! {
+            Some(done) = transfers.next() => done?,
+            demands = inflight.demands() => {
+                let mut ranges: Vec<_> = demands.iter().flat_map(|range| unrequested.take(range)).collect();
+                requests += ranges.len();
+                if requests > MAX_REQUESTS {
+                    ranges.extend(unrequested.take(&extent));
                 }
-                turn = backfill.turn(latest), if is_idle => {
-                    _turn = turn;
-                    transfers.extend(unrequested.take(&extent).into_iter().map(|range| begin(range, None, None)));
-                }
+                transfers.extend(ranges.into_iter().map(|range| begin(range, None, Some(backfill.hold_back()))));
+            }
+            turn = backfill.turn(latest), if is_idle => {
+                _turn = turn;
+                transfers.extend(unrequested.take(&extent).into_iter().map(|range| begin(range, None, None)));
             }
         }
-        self.complete(piece, inflight.sum());
-        Ok(ReadEnd::Finished)
     }
+    read.complete(piece, inflight.sum());
+    Ok(ReadEnd::Finished)
+}
 
-    async fn read_range(
-        &self,
-        range: Range<u64>,
-        size: u64,
-        opened: Option<Body>,
-        _urgent: Option<Urgent<'_>>,
-    ) -> Result<(), UpstreamError> {
-        let ignored = || self.invalid("answers a range with the whole blob".into());
-        let mut body = match opened {
-            Some(body) => body,
-            None => self.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
-        };
-        while body.at < range.end {
-            let (at, bytes) = (body.at, self.next(&mut body, range.end).await?);
-            // A slice would hold its connection's whole buffer for seconds.
-            self.deliver(self.request.pieces.start, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
-        }
-        Ok(())
+async fn read_range(
+    read: &Transfer,
+    range: Range<u64>,
+    size: u64,
+    opened: Option<Body>,
+    _urgent: Option<Urgent<'_>>,
+) -> Result<(), UpstreamError> {
+    let ignored = || read.invalid("answers a range with the whole blob".into());
+    let mut body = match opened {
+        Some(body) => body,
+        None => read.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
+    };
+    while body.at < range.end {
+        let (at, bytes) = (body.at, read.next(&mut body, range.end).await?);
+        // A slice would hold its connection's whole buffer for seconds.
+        read.deliver(read.request.pieces.start, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
     }
+    Ok(())
 }
 
 #[cfg(test)]

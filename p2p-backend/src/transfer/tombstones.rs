@@ -94,44 +94,51 @@ impl Tombstones {
     }
 }
 
-impl Driver {
+/// Deletes blobs, and keeps those with a tombstone out of the cache.
+#[derive(Debug, Clone)]
+pub(crate) struct Eraser {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Eraser {
     /// Deletes a blob on all nodes, with a tombstone of the maximum lifetime.
     pub(crate) fn forget(&self, digest: Digest) -> Delivery {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
-        self.tombstones.own().insert(digest);
+        self.driver.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
-        let (reachable, members) = self.peers.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
+        let (reachable, members) =
+            self.driver.peers.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
         Delivery { reachable: reachable as u64, members: members as u64 }
     }
 
     pub(crate) fn is_forgotten(&self, digest: &Digest) -> bool {
-        self.tombstones.active().contains(digest)
+        self.driver.tombstones.active().contains(digest)
     }
 
     /// Sets a tombstone.
     pub(super) fn add_tombstone(&self, object: Object, lasts: Duration) {
-        self.tombstones.active().insert(object.0);
-        self.feed(Event::Forget { object, lasts });
+        self.driver.tombstones.active().insert(object.0);
+        self.driver.feed(Event::Forget { object, lasts });
     }
 
     /// Applies tombstones from peers.
     pub(super) fn note_tombstones(&self, forgotten: &[(Object, u32)]) {
-        self.tombstones.active().extend(forgotten.iter().map(|(object, _)| object.0));
+        self.driver.tombstones.active().extend(forgotten.iter().map(|(object, _)| object.0));
     }
 
     /// Removes a blob's files; a tombstoned blob is removed as soon as it has no local reader.
-    pub(super) fn unlink(self: &Arc<Self>, digest: Digest) {
-        self.store.unlink(&digest);
-        if !self.tombstones.active().contains(&digest) {
+    pub(super) fn unlink(&self, digest: Digest) {
+        self.driver.store.unlink(&digest);
+        if !self.driver.tombstones.active().contains(&digest) {
             return;
         }
         let own = self.clone();
-        self.tasks.spawn(async move {
-            let store = own.store.clone();
-            let mut names = own.tasks.blocking(move || store.copies(&digest)).await;
+        self.driver.tasks.spawn(async move {
+            let store = own.driver.store.clone();
+            let mut names = own.driver.tasks.blocking(move || store.copies(&digest)).await;
             names.push(digest);
-            while names.iter().any(|name| own.store.has(name)) {
-                names.iter().for_each(|name| own.store.unlink(name));
+            while names.iter().any(|name| own.driver.store.has(name)) {
+                names.iter().for_each(|name| own.driver.store.unlink(name));
                 tokio::time::sleep(UNLINK_RETRY).await;
             }
         });
@@ -140,15 +147,15 @@ impl Driver {
     /// Saves the tombstones if they changed.
     pub(super) fn save_tombstones(&self, forgotten: &[(Object, u32)]) {
         let digests: HashSet<Digest> = forgotten.iter().map(|(object, _)| object.0).collect();
-        let mut kept = self.tombstones.kept();
+        let mut kept = self.driver.tombstones.kept();
         if kept.len() == digests.len() && kept.iter().all(|(object, _)| digests.contains(&object.0)) {
             return;
         }
         *kept = forgotten.to_vec();
         drop(kept);
-        self.tombstones.active().retain(|digest| digests.contains(digest));
-        let Some(own) = self.me.upgrade() else { return };
-        self.tasks.spawn_blocking(move || own.tombstones.write(SystemTime::now()));
+        self.driver.tombstones.active().retain(|digest| digests.contains(digest));
+        let own = self.clone();
+        self.driver.tasks.spawn_blocking(move || own.driver.tombstones.write(SystemTime::now()));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Requests from peers: one task each, which writes the scheduler's frames and pieces in order.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,33 +39,39 @@ async fn write(connection: &Connection, part: Bytes) -> Option<()> {
     connection.send_timeout(Ok(part), WRITE_TIMEOUT).await.ok()
 }
 
-impl PeerHandler for Driver {
+/// Answers what peers ask about pieces.
+#[derive(Debug, Clone)]
+pub(crate) struct Uploader {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl PeerHandler for Uploader {
     fn requested(&self, from: Peer, request: &[u8]) -> Result<Parts, String> {
         let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
-        let own = self.me.upgrade().ok_or("this node is stopping")?;
+        let own = self.clone();
         let ((writer, queued), (connection, parts)) = (mpsc::unbounded_channel(), mpsc::channel(BUFFERED));
         tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "piece request received");
-        if !self.scopes.permits(&request.origin, request.object) {
+        if !self.driver.scopes.permits(&request.origin, request.object) {
             tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
             let denied = Record::Message(Frame::Denied { mask: request.mask }.encode().into());
             return connection.try_send(Ok(denied.encode())).map(|()| parts).map_err(|error| error.to_string());
         }
-        let mut state = self.state();
+        let mut state = self.driver.state();
         state.next += 1;
         let incoming = IncomingId(state.next);
         state.uploads.insert(incoming, writer);
         let digest = request.object.0;
         let mut requested = Some(Event::Requested { from, incoming, request });
-        self.feed_all(&mut state, requested.take_if(|_| !self.store.is_asleep(&digest)));
+        self.driver.feed_all(&mut state, requested.take_if(|_| !self.driver.store.is_asleep(&digest)));
         drop(state);
-        self.tasks.spawn(async move {
+        self.driver.tasks.spawn(async move {
             if let Some(requested) = requested {
-                own.wake(digest).await;
-                own.feed(requested);
+                own.driver.wake(digest).await;
+                own.driver.feed(requested);
             }
             if own.respond(incoming, queued, &connection).await.is_none() {
-                own.state().uploads.remove(&incoming);
-                own.feed(Event::Disconnected { incoming });
+                own.driver.state().uploads.remove(&incoming);
+                own.driver.feed(Event::Disconnected { incoming });
                 // Fails if the connection is gone already.
                 let _ = connection.send_timeout(Err(BrokenOff), WRITE_TIMEOUT).await;
             }
@@ -74,7 +81,7 @@ impl PeerHandler for Driver {
 
     fn reported(&self, from: Peer, report: &[u8]) -> Result<(), String> {
         Report::decode(report)
-            .map(|report| self.feed(Event::Reported { from, report }))
+            .map(|report| self.driver.feed(Event::Reported { from, report }))
             .map_err(|error| error.to_string())
     }
 
@@ -82,32 +89,20 @@ impl PeerHandler for Driver {
         match Summary::decode(summary) {
             Ok(summary) => {
                 tracing::trace!(%from, objects = summary.objects.len(), "summary received");
-                self.note_tombstones(&summary.forgotten);
-                self.feed(Event::Summarized { from, summary });
+                self.driver.eraser().note_tombstones(&summary.forgotten);
+                self.driver.feed(Event::Summarized { from, summary });
             }
             Err(error) => tracing::debug!(%from, %error, "malformed summary"),
         }
     }
 }
 
-impl DriverState {
-    fn queue(&self, id: IncomingId, part: ResponsePart) {
-        if let Some(writer) = self.uploads.get(&id) {
-            drop(writer.send(part));
-        }
-    }
-
-    pub(super) fn abort_upload(&mut self, id: IncomingId) {
-        self.queue(id, ResponsePart::Abort);
-        self.uploads.remove(&id);
-    }
-}
-
-impl Driver {
+impl Uploader {
     /// The addresses of recent members go before the frame that names them.
     pub(super) fn answer(&self, state: &DriverState, id: IncomingId, frame: &Frame) {
         let recent = state.scheduler.new_in(frame);
-        if let Some(list) = self.peers.node().filter(|_| !recent.is_empty()).and_then(|node| node.introduction(&recent))
+        if let Some(list) =
+            self.driver.peers.node().filter(|_| !recent.is_empty()).and_then(|node| node.introduction(&recent))
         {
             state.queue(id, ResponsePart::Record(Record::Introduction(list)));
         }
@@ -115,7 +110,7 @@ impl Driver {
     }
 
     pub(super) fn send(&self, state: &mut DriverState, id: IncomingId, object: Object, piece: u32, offset: u32) {
-        let Some(pin) = self.store.held(&object.0) else {
+        let Some(pin) = self.driver.store.held(&object.0) else {
             state.abort_upload(id);
             return state.events.push_back(Event::Lost { object, piece });
         };
@@ -146,7 +141,7 @@ impl Driver {
                     self.send_piece(&pin, piece, offset, inflight, connection).await?;
                     // Room for another part means that the connection has taken this piece.
                     tokio::time::timeout(WRITE_TIMEOUT, connection.reserve()).await.ok()?.ok()?;
-                    self.feed(Event::Sent { incoming, piece });
+                    self.driver.feed(Event::Sent { incoming, piece });
                 }
             }
         }
@@ -172,28 +167,29 @@ impl Driver {
             let mut bytes = match step {
                 Step::Bytes(bytes) => bytes,
                 Step::End(End::Stored) => {
-                    let bytes = pin.bytes(piece.into(), at..extent.end.min(at + self.limits.up.part(READ)), true).await;
+                    let bytes =
+                        pin.bytes(piece.into(), at..extent.end.min(at + self.driver.limits.up.part(READ)), true).await;
                     bytes.or_else(|| {
-                        self.feed(Event::Lost { object: Object(digest), piece });
+                        self.driver.feed(Event::Lost { object: Object(digest), piece });
                         None
                     })?
                 }
                 Step::End(_) => return None,
             };
-            bytes.truncate(self.limits.up.part(bytes.len() as u64) as usize);
-            self.limits.up.take(bytes.len() as u64).await;
+            bytes.truncate(self.driver.limits.up.part(bytes.len() as u64) as usize);
+            self.driver.limits.up.take(bytes.len() as u64).await;
             at += bytes.len() as u64;
             write(connection, bytes).await?;
         }
         if let Some(mut subscription) = inflight {
             // A piece from the registry is signed when it is complete, before it is on disk.
             tokio::select! {
-                _ = self.attestations.wait(&digest, piece) => {}
+                _ = self.driver.attestations.wait(&digest, piece) => {}
                 _ = subscription.finished() => {}
             }
         }
-        let signed = self.attestations.get(&digest, piece)?;
-        self.metrics.to_peers.inc_by(length.into());
+        let signed = self.driver.attestations.get(&digest, piece)?;
+        self.driver.metrics.to_peers.inc_by(length.into());
         write(connection, Record::Attestation { piece, signed }.encode()).await
     }
 }

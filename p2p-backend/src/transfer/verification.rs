@@ -1,5 +1,6 @@
 //! Keeps a caller that checks nothing from receiving all of a wrong object.
 
+use std::collections::HashSet;
 use std::collections::hash_map::Entry;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -7,13 +8,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nydus_rafs::Digest;
+use nydus_registry::control::Verified;
+use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Event, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::Driver;
+use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
-use crate::cache::pieces::PieceLookup;
+use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 use crate::cache::{lock, narrow};
 
@@ -87,51 +91,141 @@ impl Drop for Hasher {
     fn drop(&mut self) {
         self.pin.hashers.fetch_sub(1, Ordering::SeqCst);
         if !self.driver.tasks.is_stopping() {
-            self.driver.verify_soon(&self.pin);
+            self.driver.checker().verify_soon(&self.pin);
         }
     }
 }
 
-impl Driver {
+/// Compares cached blobs with their hashes, and drops the wrong ones.
+#[derive(Debug, Clone)]
+pub(crate) struct Checker {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Checker {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
-    pub(super) fn refute(self: &Arc<Self>, pin: &Pin) {
+    pub(super) fn refute(&self, pin: &Pin) {
         let (own, pin, done) = (self.clone(), pin.clone(), CancellationToken::new());
-        match lock(&self.refuting).entry(pin.digest()) {
+        match lock(&self.driver.refuting).entry(pin.digest()) {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => _ = entry.insert(done.clone()),
         }
         // A stop does not cancel it, or the next start would serve the same bytes.
-        self.tasks.spawn_to_end(async move {
+        self.driver.tasks.spawn_to_end(async move {
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
-                    own.tasks.unless_stopped(being_stored.finished()).await;
+                    own.driver.tasks.unless_stopped(being_stored.finished()).await;
                 }
             }
-            let (driver, digest) = (own.clone(), pin.digest());
+            let (checker, digest) = (own.clone(), pin.digest());
             // It fails only when the runtime shuts down.
-            drop(own.tasks.spawn_blocking(move || driver.drop_unless_proved(&pin)).await);
-            lock(&own.refuting).remove(&digest);
+            drop(own.driver.tasks.spawn_blocking(move || checker.drop_unless_proved(&pin)).await);
+            lock(&own.driver.refuting).remove(&digest);
             done.cancel();
         });
     }
 
     /// Blocks.
     fn drop_unless_proved(&self, pin: &Pin) {
-        let is_dropped = !self.verify_now(pin) || (pin.is_empty() && self.store.fits(pin.size()));
+        let is_dropped = !self.verify_now(pin) || (pin.is_empty() && self.driver.store.fits(pin.size()));
         if !is_dropped && !pin.proved() {
             pin.registry_only.store(true, Ordering::Relaxed);
             let pieces = (0..pin.pieces()).filter_map(narrow).collect();
-            self.discard(&mut self.state(), &pin.digest(), &pieces);
-            self.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
-            self.metrics.digest_mismatches.inc();
+            self.driver.discard(&mut self.driver.state(), &pin.digest(), &pieces);
+            self.driver.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
+            self.driver.metrics.digest_mismatches.inc();
         }
     }
 
-    /// Waits for the end of [`Driver::refute`]: a caller that tries again at once would get the same bytes.
+    /// Waits for the end of [`Checker::refute`]: a caller that tries again at once would get the same bytes.
     pub(super) async fn await_refutation(&self, digest: &Digest) {
-        let Some(done) = lock(&self.refuting).get(digest).cloned() else { return };
+        let Some(done) = lock(&self.driver.refuting).get(digest).cloned() else { return };
         if tokio::time::timeout(MAX_WAIT, done.cancelled()).await.is_err() {
             tracing::debug!(%digest, "reading a blob whose check is still running");
         }
+    }
+
+    /// Compares a complete blob with its digest in the background, once. For a large one that may be put off.
+    pub(super) fn verify(&self, pin: &Pin) {
+        // nydusd verifies every chunk, and a caller that hashes all of it does the work of this check.
+        let is_only_for_nydusd = pin.has_daemon() && !pin.is_relied_on.load(Ordering::SeqCst);
+        let can_wait = is_only_for_nydusd || pin.hashers.load(Ordering::SeqCst) > 0;
+        if !(can_wait && pin.is_large() && !self.driver.peers.wants_proof()) {
+            self.verify_soon(pin);
+        }
+    }
+
+    pub(super) fn verify_soon(&self, pin: &Pin) {
+        if pin.has_check() && pin.wants_proof() {
+            let (own, pin) = (self.clone(), pin.clone());
+            self.driver.tasks.spawn_blocking(move || _ = own.verify_now(&pin));
+        }
+    }
+
+    /// Returns false after a mismatch. Blocks.
+    pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
+        let _alone = lock(&pin.verifying);
+        let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.stated()), pin.size());
+        // An interrupted check is repeated when the blob is next read.
+        match pin.prove_until(|| self.driver.tasks.is_stopping()) {
+            Verdict::NotNow => {}
+            Verdict::Proved(sources) => {
+                self.driver.advertise(pin);
+                self.driver.feed(Event::Verified { object });
+                let from = |is: fn(&PieceSource) -> bool| -> u64 {
+                    sources.iter().filter(|of| is(&of.0)).map(|of| of.1).sum()
+                };
+                tracing::info!(
+                    %digest,
+                    size,
+                    from_registry = from(|source| *source == PieceSource::Registry),
+                    from_mirrors = from(|source| matches!(source, PieceSource::Mirror(_))),
+                    from_peers = from(|source| matches!(source, PieceSource::Peer(_))),
+                    from_before = from(|source| *source == PieceSource::Earlier),
+                    "blob finished"
+                );
+                self.driver.metrics.finished.inc();
+            }
+            Verdict::Mismatch(sources) => {
+                self.driver.feed(Event::Corrupt { object, pieces: (0..pin.pieces()).filter_map(narrow).collect() });
+                self.driver.proofs_changed.notify_waiters();
+                let name = |(source, bytes): &(PieceSource, u64)| match source {
+                    PieceSource::Registry => format!("the registry: {bytes}"),
+                    PieceSource::Mirror(index) => {
+                        format!("{}: {bytes}", self.driver.upstreams.links().name(Upstream::Mirror(*index), ""))
+                    }
+                    PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
+                    PieceSource::Earlier => format!("an earlier run: {bytes}"),
+                };
+                let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
+                tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from its origin; check its sources");
+                self.driver.metrics.digest_mismatches.inc();
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
+    pub(crate) async fn is_whole(&self, pin: &Pin) -> bool {
+        let (own, pin) = (self.clone(), pin.clone());
+        self.driver
+            .tasks
+            .blocking(move || own.verify_now(&pin) && pin.stored() == pin.size() && (pin.proved() || !pin.has_check()))
+            .await
+    }
+
+    /// Checks the pieces of `blobs`, or of all, and compares complete ones with their digests. Blocks.
+    pub(crate) fn verify_cache(&self, blobs: Option<HashSet<Digest>>) -> Verified {
+        let blobs = blobs.unwrap_or_else(|| self.driver.store.list().into_iter().map(|(digest, ..)| digest).collect());
+        let verify = |digest: &Digest| {
+            let mut result = self.driver.store.verify(digest)?;
+            // The checksums of a blob that has matched its digest are as good as the digest.
+            if self.driver.store.held(digest).is_some_and(|pin| !self.verify_now(&pin)) {
+                result.corrupt = result.pieces;
+            }
+            Some((digest.to_string(), result))
+        };
+        blobs.iter().take_while(|_| !self.driver.tasks.is_stopping()).filter_map(verify).collect()
     }
 }

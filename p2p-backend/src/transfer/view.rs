@@ -32,53 +32,51 @@ fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
     }
 }
 
-impl Driver {
-    /// Sends the scheduler a new view whenever the membership changes.
-    pub(super) async fn watch_members(self: Arc<Self>, mut table: watch::Receiver<Table>) {
-        // Since when each member has been ready, by the local clock.
-        let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
-        let (mut view, mut before) = (Arc::new(View::default()), Table::default());
-        loop {
-            let (now, members) = (self.now(), table.borrow_and_update().clone());
-            let alone = members.len() == 1;
-            let known = members.iter().any(|member| member.standing == Standing::Ready);
-            since.retain(|(peer, boot), _| find(&members, peer).is_some_and(|member| member.boot == *boot));
-            let member = |member: &Member| {
-                let home = member.standing == Standing::Ready;
-                let since = if home { *since.entry((member.peer(), member.boot)).or_insert(now) } else { now };
-                nydus_scheduler::Member { peer: member.peer(), zone: zone(&member.zone), since, home }
-            };
-            view = Arc::new(view.next(members.iter().map(member).collect(), now));
-            self.peers.set_view(view.clone());
-            let settles = view.settles(now);
-            if let Some(node) = self.peers.node() {
-                node.forget(&members);
-                let me = node.identity().peer();
-                log_changes("peer joined", &members, &before, me);
-                log_changes("peer left", &before, &members, me);
-                before = members.clone();
+/// Sends the scheduler a new view whenever the membership changes.
+pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receiver<Table>) {
+    // Since when each member has been ready, by the local clock.
+    let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
+    let (mut view, mut before) = (Arc::new(View::default()), Table::default());
+    loop {
+        let (now, members) = (driver.now(), table.borrow_and_update().clone());
+        let alone = members.len() == 1;
+        let known = members.iter().any(|member| member.standing == Standing::Ready);
+        since.retain(|(peer, boot), _| find(&members, peer).is_some_and(|member| member.boot == *boot));
+        let member = |member: &Member| {
+            let home = member.standing == Standing::Ready;
+            let since = if home { *since.entry((member.peer(), member.boot)).or_insert(now) } else { now };
+            nydus_scheduler::Member { peer: member.peer(), zone: zone(&member.zone), since, home }
+        };
+        view = Arc::new(view.next(members.iter().map(member).collect(), now));
+        driver.peers.set_view(view.clone());
+        let settles = view.settles(now);
+        if let Some(node) = driver.peers.node() {
+            node.forget(&members);
+            let me = node.identity().peer();
+            log_changes("peer joined", &members, &before, me);
+            log_changes("peer left", &before, &members, me);
+            before = members.clone();
+        }
+        let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
+        // An empty member list before discovery starts does not mean that the node is alone.
+        if !alone || known {
+            driver.feed(Event::View(view.clone()));
+        }
+        driver.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
+        let settled = async {
+            match settles {
+                Some(at) => tokio::time::sleep(at.since(now) + Duration::from_millis(1)).await,
+                None => std::future::pending().await,
             }
-            let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
-            // An empty member list before discovery starts does not mean that the node is alone.
-            if !alone || known {
-                self.feed(Event::View(view.clone()));
-            }
-            self.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
-            let settled = async {
-                match settles {
-                    Some(at) => tokio::time::sleep(at.since(now) + Duration::from_millis(1)).await,
-                    None => std::future::pending().await,
+        };
+        tokio::select! {
+            changed = table.changed() => {
+                if changed.is_err() {
+                    return;
                 }
-            };
-            tokio::select! {
-                changed = table.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    tokio::time::sleep(COALESCE_INTERVAL).await;
-                }
-                () = settled => {}
+                tokio::time::sleep(COALESCE_INTERVAL).await;
             }
+            () = settled => {}
         }
     }
 }
