@@ -75,7 +75,8 @@ impl Documents {
     }
 
     async fn store(self: &Arc<Self>, key: Digest, document: &Document) {
-        let (own, document) = (self.clone(), document.clone());
+        let own = self.clone();
+        let document = document.clone();
         // It fails only when the runtime shuts down.
         drop(self.tasks.spawn_blocking(move || own.disk.put(&key, &document.encode())).await);
     }
@@ -109,7 +110,8 @@ impl Documents {
     /// The same, but after `limit` this node's copy is the answer. The search goes on, for the next caller.
     pub(crate) async fn of_peers_within(self: &Arc<Self>, key: Digest, limit: Option<Duration>) -> Option<Document> {
         let Some(limit) = limit else { return self.of_peers(key).await };
-        let (own, (sender, found)) = (self.clone(), tokio::sync::oneshot::channel());
+        let own = self.clone();
+        let (sender, found) = tokio::sync::oneshot::channel();
         self.tasks.spawn(async move { drop(sender.send(own.of_peers(key).await)) });
         match tokio::time::timeout(limit, found).await {
             Ok(found) => found.ok()?,
@@ -124,7 +126,8 @@ impl Documents {
 
     /// The same for a document that the caller checks, or that can do no harm.
     pub(crate) async fn hint_of_peers(self: &Arc<Self>, key: Digest) -> Option<Document> {
-        let (held, homes) = (self.get(copy_key(&key)).await, self.peers.homes(key));
+        let held = self.get(copy_key(&key)).await;
+        let homes = self.peers.homes(key);
         // The later ranks were the first ones before other nodes joined.
         for homes in homes.chunks(COPIES) {
             let theirs = newest(join_all(homes.iter().map(|home| self.fetch(*home, key, PEER_TIMEOUT))).await);

@@ -153,7 +153,8 @@ impl Mirror {
         let settings = Settings::new(config, extra);
         let metrics = Arc::new(Metrics::new());
         let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
-        let (dir, for_store) = (settings.data_dir.clone(), metrics.clone());
+        let dir = settings.data_dir.clone();
+        let for_store = metrics.clone();
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
         let store = store
             .map_err(|join| StoreError::Io { path: settings.data_dir.clone(), source: std::io::Error::other(join) });
@@ -201,7 +202,8 @@ impl Mirror {
         };
         let features = Features::open(&services, &settings, parser, health.listen).await;
         let TimeLimits { drain, stall, .. } = settings.timeouts;
-        let (rules, password) = (settings.proxy.rules.clone(), Password::read(&settings.proxy)?);
+        let rules = settings.proxy.rules.clone();
+        let password = Password::read(&settings.proxy)?;
         Ok(Self {
             features: features.clone(),
             front: Arc::new(Front {
@@ -247,7 +249,9 @@ impl Mirror {
     /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
     pub async fn run(self, quit: CancellationToken) {
         let services = &self.services;
-        let (driver, in_cluster, quit) = (&services.driver, self.swarm.is_some(), quit.child_token());
+        let driver = &services.driver;
+        let in_cluster = self.swarm.is_some();
+        let quit = quit.child_token();
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         nydus_registry::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
@@ -263,9 +267,10 @@ impl Mirror {
         self.features.start(&services.tasks);
         let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
         let [mirror, healthy, numbers] = self.listeners;
-        let (server, measured) = (front.proxy.clone(), services.clone());
-        let (answers, pods) =
-            (front.routes(Listener::Node), self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods))));
+        let server = front.proxy.clone();
+        let measured = services.clone();
+        let answers = front.routes(Listener::Node);
+        let pods = self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods)));
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",

@@ -164,7 +164,8 @@ impl Models {
         caller: &Caller,
         wanted: Option<&Digest>,
     ) -> Option<Image> {
-        let (id, url) = (listing.id(), listing.url());
+        let id = listing.id();
+        let url = listing.url();
         let theirs = if wanted.is_some() || self.trusts_sums {
             self.documents.hint_of_peers(key_of(&id)).await?
         } else {
@@ -201,7 +202,8 @@ impl Models {
     }
 
     fn start_proof(self: &Arc<Self>, listing: &Arc<Listing>, caller: &Caller, urgency: Urgency) -> Arc<Proof> {
-        let (id, mut running) = (listing.id(), lock(&self.running));
+        let id = listing.id();
+        let mut running = lock(&self.running);
         if let Some(proof) = running.get(&id) {
             *lock(&proof.asked) = Instant::now();
             return proof.clone();
@@ -212,7 +214,10 @@ impl Models {
             outcome: watch::Sender::new(None),
         });
         running.insert(id, proof.clone());
-        let (own, task, listing, caller) = (self.clone(), proof.clone(), listing.clone(), caller.clone());
+        let own = self.clone();
+        let task = proof.clone();
+        let listing = listing.clone();
+        let caller = caller.clone();
         self.tasks.spawn(async move {
             let abandoned = async || {
                 while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
@@ -304,7 +309,8 @@ impl Models {
         caller: &Caller,
         progress: &Progress,
     ) -> Result<api::Image, Error> {
-        let (address, wanted) = (&listing.address, self.addresses.parse(url, &mut caller.clone())?.1);
+        let address = &listing.address;
+        let wanted = self.addresses.parse(url, &mut caller.clone())?.1;
         let reference = match (listing.shape, address) {
             (Shape::Layers { bootstrap: Some(_) }, _) => listing.url().replacen("oci://", "", 1),
             _ => {
@@ -324,7 +330,8 @@ impl Models {
 
     /// Returns the tar with the bootstrap of the image at a URL.
     pub(crate) async fn layer(self: &Arc<Self>, url: &str, caller: &mut Caller) -> Result<Bytes, Error> {
-        let (wanted, listing) = (self.addresses.parse(url, caller)?.1, self.lister.resolve(url, caller).await?);
+        let wanted = self.addresses.parse(url, caller)?.1;
+        let listing = self.lister.resolve(url, caller).await?;
         let Shape::Layers { bootstrap: Some(bootstrap) } = listing.shape else {
             return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.layer.bytes);
         };

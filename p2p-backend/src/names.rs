@@ -18,8 +18,10 @@ pub(crate) const MAX_NAMES: usize = 1024;
 pub(crate) const MAX_BLOBS: usize = 24_576;
 /// Characters of a name.
 pub(crate) const MAX_TEXT: usize = 200;
-/// A name of so many bytes outlasts smaller ones by so many seconds.
-const LARGE: (u64, u64) = (64 << 20, 86_400);
+/// Bytes of a name that outlasts smaller ones.
+const LARGE: u64 = 64 << 20;
+/// By so many seconds.
+const LARGE_OUTLASTS: u64 = 86_400;
 /// For so many seconds after a use, a repository may turn out to be public.
 const SETTLING: u64 = 120;
 /// A larger manifest names nothing.
@@ -134,7 +136,7 @@ impl Table {
             }
         }
         while self.names.len() > MAX_NAMES || self.blobs > MAX_BLOBS {
-            let worth = |name: &&Name| name.used.saturating_add(if name.size() >= LARGE.0 { LARGE.1 } else { 0 });
+            let worth = |name: &&Name| name.used.saturating_add(if name.size() >= LARGE { LARGE_OUTLASTS } else { 0 });
             let Some(least) = self.names.values().filter(|name| name.key != key).min_by_key(worth) else { break };
             self.blobs -= self.names.remove(&least.key.clone()).map_or(0, |name| name.blobs.len());
         }
@@ -152,14 +154,16 @@ impl Table {
 impl Names {
     /// A caller reads a blob of a repository.
     pub(crate) fn note_blob(&self, access: &Access, size: u64) {
-        let (mut table, origin) = (lock(&self.0), split_hash(&access.origin).0);
+        let mut table = lock(&self.0);
+        let origin = split_hash(&access.origin).0;
         table.note(key(&[origin.as_bytes()]), Rank::Repository, origin, [(access.object.0, size)]).witness =
             Some(access.by(None));
     }
 
     /// A caller reads a file of a source. Without `is_whole`, other files have that name too.
     pub(crate) fn note_file(&self, (text, is_whole): (String, bool), object: Object, size: u64, is_public: bool) {
-        let (mut table, version) = (lock(&self.0), if is_whole { &object.0.0[..] } else { &[] });
+        let mut table = lock(&self.0);
+        let version = if is_whole { &object.0.0[..] } else { &[] };
         let name = table.note(key(&[text.as_bytes(), version]), Rank::Full, &text, [(object.0, size)]);
         let is_news = is_public && !name.is_public;
         name.is_public |= is_public;
@@ -173,7 +177,8 @@ impl Names {
     /// A caller reads an index or a manifest. Returns the key of the image.
     pub(crate) fn note_manifest(&self, scopes: &Scopes, origin: &str, tag: Option<&str>, bytes: &[u8]) -> Option<Key> {
         let manifest: Manifest = serde_json::from_slice(Some(bytes).filter(|it| it.len() <= MAX_MANIFEST)?).ok()?;
-        let (digest, mut table) = (Algorithm::Sha256.digest(bytes), lock(&self.0));
+        let digest = Algorithm::Sha256.digest(bytes);
+        let mut table = lock(&self.0);
         let key = key(&[origin.as_bytes(), &digest.0]);
         let tag = tag.map(str::to_owned).or_else(|| table.tags.get(&key).cloned());
         if let Some(tag) = &tag {
@@ -207,7 +212,8 @@ impl Names {
 
     /// Returns the recently used names that are not known to be public, each with the access that would show it.
     pub(crate) fn unsettled(&self) -> Vec<(Key, Access)> {
-        let (table, since) = (lock(&self.0), seconds_since_1970().saturating_sub(SETTLING));
+        let table = lock(&self.0);
+        let since = seconds_since_1970().saturating_sub(SETTLING);
         let recent = table.names.values().filter(|name| !name.is_public && name.used >= since);
         recent.filter_map(|name| Some((name.key, name.witness.clone()?))).collect()
     }
@@ -256,7 +262,8 @@ mod tests {
     #[test]
     fn tag_names_the_manifests_of_its_index() {
         let manifest = json!({"layers": [descriptor("one"), descriptor("three")]}).to_string();
-        let (index, names) = (json!({"manifests": [descriptor(&manifest)]}).to_string(), Names::default());
+        let index = json!({"manifests": [descriptor(&manifest)]}).to_string();
+        let names = Names::default();
         let listed = || names.all().iter().map(|name| (name.text.clone(), name.size())).collect::<Vec<_>>();
         names.note_manifest(&Scopes::default(), "r/app", None, manifest.as_bytes());
         assert!(listed()[0].0.starts_with("r/app@sha256:"));
@@ -269,8 +276,9 @@ mod tests {
 
     #[test]
     fn many_small_names_spare_a_large_one() {
-        let (names, object) = (Names::default(), |number: usize| Object::unchecked(&number.to_le_bytes()));
-        names.note_file(("large".into(), true), object(0), LARGE.0, true);
+        let names = Names::default();
+        let object = |number: usize| Object::unchecked(&number.to_le_bytes());
+        names.note_file(("large".into(), true), object(0), LARGE, true);
         (1..MAX_NAMES + 50).for_each(|at| names.note_file(("é".repeat(at), true), object(at), 1, true));
         let all = names.all();
         assert!(all.len() == MAX_NAMES && all.iter().any(|name| name.text == "large"));

@@ -144,7 +144,8 @@ impl Peers {
     /// Returns the member that made a signature of [`Self::sign_sums`], unless this node takes no member's word.
     pub(crate) fn trusted_signer(&self, of: &Digest, sums: &[u8], signature: &[u8]) -> Option<Peer> {
         let (by, signature) = signature.split_first_chunk()?;
-        let (by, signature) = (Peer(*by), crate::cluster::peer::Signature(signature.try_into().ok()?));
+        let by = Peer(*by);
+        let signature = crate::cluster::peer::Signature(signature.try_into().ok()?);
         let is_member = self.other_members().iter().any(|(peer, _)| *peer == by);
         let holds = SignedAttestation { by, sum: blake3::hash(sums).into(), signature }.holds(of, WHOLE);
         (is_member && holds && !self.wants_proof()).then_some(by)

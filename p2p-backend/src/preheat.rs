@@ -34,14 +34,18 @@ use pause::Pause;
 
 /// Orders that a node has at once: one would leave its link idle between them.
 const IN_FLIGHT: usize = 2;
-/// Attempts of an order, and the pause between them.
-const TRIES: (u32, Duration) = (4, Duration::from_secs(1));
+/// Attempts of an order.
+const TRIES: u32 = 4;
+/// Between them.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_ANSWER: usize = 4096;
-/// Without progress the origin is asked at this interval, and after so many failures in a row the preheat ends. The download path
-/// cannot tell: its prefetch waits minutes for an origin that is only slow.
-const OUTAGE: (Duration, u32) = (Duration::from_secs(3), 6);
+/// Without progress the origin is asked at this interval. The download path cannot tell: its prefetch waits minutes for an origin that
+/// is only slow.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(3);
+/// After so many failures in a row the preheat ends.
+const OUTAGE_FAILURES: u32 = 6;
 /// For a node that has just started to find its cluster.
 const JOINING: Duration = Duration::from_secs(30);
 
@@ -62,7 +66,8 @@ fn orders(listing: &Listing) -> Vec<Order> {
     let part =
         |file: &File, pieces| Part { digest: file.object.0.0, size: file.size, origin: file.origin.clone(), pieces };
     let pieces = listing.distinct().flat_map(|file| {
-        let (all, step) = (file.size.div_ceil(PIECE), MAX_BYTES / PIECE);
+        let all = file.size.div_ceil(PIECE);
+        let step = MAX_BYTES / PIECE;
         (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
     });
     let empty = Order { total: listing.size(), parts: Vec::new() };
@@ -148,9 +153,11 @@ impl Preheater {
         let nodes = vec![NodeReport { name: host_name(), address, counts, done: 0, state: State::Running }];
         *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
 
-        let (read, pause) = (watch::Sender::new(Some(0)), Pause::default());
+        let read = watch::Sender::new(Some(0));
+        let pause = Pause::default();
         let run = Run { preheater: self, orders: orders(&listing), read, report, pause };
-        let (places, others) = (others.len().min(wanted - usize::from(counts)), Mutex::new(others));
+        let places = others.len().min(wanted - usize::from(counts));
+        let others = Mutex::new(others);
         let followers = join_all((0..places).map(|_| run.fill_place(&others)));
         let (read, _) = tokio::select! {
             done = join(run.read(&listing, &caller), followers) => done,
@@ -162,7 +169,8 @@ impl Preheater {
         if listing.shape == (Shape::Layers { bootstrap: None }) {
             report.plain_blobs = listing.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
         }
-        let (complete, url) = (report.complete(), &report.url);
+        let complete = report.complete();
+        let url = &report.url;
         tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
         Ok(report)
     }
@@ -170,9 +178,9 @@ impl Preheater {
 
 /// Repeats an attempt that fails.
 async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F) -> Result<(), State> {
-    for _ in 1..TRIES.0 {
+    for _ in 1..TRIES {
         match attempt().await {
-            Err(State::Failed(_)) => tokio::time::sleep(TRIES.1).await,
+            Err(State::Failed(_)) => tokio::time::sleep(RETRY_PAUSE).await,
             outcome => return outcome,
         }
     }
@@ -188,7 +196,8 @@ impl Run<'_> {
         done: impl Fn(usize),
     ) -> State {
         let fetches = |at: &usize| self.orders[*at].parts.first().is_none_or(|part| part.pieces.is_some());
-        let (attempt, all) = (&attempt, self.orders.len());
+        let attempt = &attempt;
+        let all = self.orders.len();
         let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
         let mut state = State::Complete;
         for phase in [0..1, 1..confirmations, confirmations..all] {
@@ -241,9 +250,10 @@ impl Run<'_> {
 
     /// Returns the cause when this node makes no progress, and the origin keeps failing.
     async fn await_outage(&self, listing: &Listing, caller: &Caller) -> Error {
-        let (mut last, mut failures) = (None, 0);
+        let mut last = None;
+        let mut failures = 0;
         loop {
-            tokio::time::sleep(OUTAGE.0).await;
+            tokio::time::sleep(OUTAGE_INTERVAL).await;
             let done = *self.read.borrow();
             let is_stalled = std::mem::replace(&mut last, done) == done;
             let part = done
@@ -254,7 +264,7 @@ impl Run<'_> {
                 None => Ok(()),
             };
             failures = if outcome.is_ok() { 0 } else { failures + 1 };
-            if let Some(error) = outcome.err().filter(|_| failures == OUTAGE.1) {
+            if let Some(error) = outcome.err().filter(|_| failures == OUTAGE_FAILURES) {
                 return error;
             }
         }
@@ -265,7 +275,8 @@ impl Run<'_> {
         let next = || lock(candidates).pop();
         while let Some(member) = next() {
             let node = {
-                let (nodes, address) = (&mut lock(self.report).nodes, member.address.to_string());
+                let nodes = &mut lock(self.report).nodes;
+                let address = member.address.to_string();
                 nodes.push(NodeReport { name: String::new(), address, counts: true, done: 0, state: State::Running });
                 nodes.len() - 1
             };
@@ -284,7 +295,7 @@ impl Run<'_> {
         let request = vec![u8::from(known)].into();
         let answer = self.preheater.peers.ask_member(member, DEMAND, request, 1).await;
         if answer.is_err() {
-            tokio::time::sleep(TRIES.1).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         answer.is_ok_and(|answer| *answer == [1])
     }

@@ -90,7 +90,8 @@ impl Puts {
         let address = PutId { hash: [0; 20], size: 0, expires: 0 }.address();
         let listing =
             Listing::new(address, &put.name, Shape::Directory, files_of(&put.name, put.is_file, &put.files)?)?;
-        let (_reservation, mut missing) = (self.ledger.reserve(listing.blobs()).await?, BTreeMap::new());
+        let _reservation = self.ledger.reserve(listing.blobs()).await?;
+        let mut missing = BTreeMap::new();
         for file in listing.distinct() {
             let pin = self.writer.pin_of(file).await?;
             if !self.driver.checker().is_whole(&pin).await {
@@ -131,7 +132,8 @@ impl Puts {
     /// Names an upload, and returns when its replicas hold it.
     pub(crate) async fn finish_put(self: &Arc<Self>, id: &str, progress: &Progress) -> Result<api::Item, Error> {
         let upload = self.upload(id)?;
-        let (api::Put { name, is_file, expires, replicas, .. }, mut sums) = (upload.put.clone(), BTreeMap::new());
+        let api::Put { name, is_file, expires, replicas, .. } = upload.put.clone();
+        let mut sums = BTreeMap::new();
         for file in upload.listing.distinct() {
             let Some(Verification::Sums(of_file)) = Verification::of_proved(&self.writer.pin_of(file).await?) else {
                 return Err(Error::Invalid(format!("{:?} is not uploaded yet", file.path)));
@@ -174,7 +176,8 @@ impl Puts {
     pub(crate) async fn sweep(&self) {
         let named: HashSet<Digest> =
             self.ledger.records().iter().flat_map(|record| record.digests()).map(|(blob, _)| blob).collect();
-        let (store, idle_since) = (self.store.clone(), seconds_since_1970().saturating_sub(SWEEP_INTERVAL.as_secs()));
+        let store = self.store.clone();
+        let idle_since = seconds_since_1970().saturating_sub(SWEEP_INTERVAL.as_secs());
         let mut blobs = self.tasks.blocking(move || store.list()).await;
         blobs.retain(|(digest, blob, _)| {
             Object(*digest).check() == Check::Put && !named.contains(digest) && blob.last_read <= Some(idle_since)

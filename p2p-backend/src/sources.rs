@@ -85,7 +85,8 @@ impl Sources {
         proxied: Option<Proxied>,
     ) -> Response {
         // Without the query, which may be a signature.
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         let kind = if proxied.is_some() { "proxy" } else { route(&path).map_or("refused", |((name, _), ..)| name) };
         let answer = self.respond(request, listener, proxied).await.unwrap_or_else(|failure| {
             tracing::debug!(%method, path, %failure, "refused");

@@ -40,8 +40,10 @@ const TEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Members that are asked.
 const MAX_ASKED: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// A collection serves for this long, and for so much longer with each member. Any client of the metrics listener can ask for one.
-const FRESH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(40));
+/// A collection serves for this long. Any client of the metrics listener can ask for one.
+const FRESH: Duration = Duration::from_secs(1);
+/// And for so much longer with each member.
+const FRESH_PER_MEMBER: Duration = Duration::from_millis(40);
 /// How long what has gone wrong once is shown.
 const RECENT: Duration = Duration::from_secs(900);
 
@@ -122,7 +124,7 @@ impl Status {
         }
         let earlier = last.as_ref().map_or(&[][..], |(_, collected)| &collected.full.nodes);
         let collected = Arc::new(self.collect(earlier).await);
-        let until = Instant::now() + FRESH.0 + FRESH.1 * collected.full.nodes.len() as u32;
+        let until = Instant::now() + FRESH + FRESH_PER_MEMBER * collected.full.nodes.len() as u32;
         last.insert((until, collected)).1.clone()
     }
 

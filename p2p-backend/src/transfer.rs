@@ -362,7 +362,8 @@ impl Driver {
 
     /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
     pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
-        let (state, mut all) = (self.state(), BTreeMap::new());
+        let state = self.state();
+        let mut all = BTreeMap::new();
         for LocalReader { context, .. } in state.readers.values() {
             all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
         }
@@ -410,7 +411,8 @@ impl Driver {
             return Held::new();
         }
         reader.pieces.end = reader.pieces.start + claims.len() as u32;
-        let (pieces, object) = (reader.pieces.clone(), context.access.object);
+        let pieces = reader.pieces.clone();
+        let object = context.access.object;
         let (id, event) = state.add_reader(reader, Some(pin));
         state.piece_budget.add(context, claims.iter().map(Claim::inflight));
         // Before the commands: the task that is spawned last runs first.
@@ -426,7 +428,9 @@ impl Driver {
 
     /// Tells the scheduler that a caller waits for those of these pieces that are being prefetched.
     fn raise(&self, pin: &Pin, pieces: Range<u64>) {
-        let (mut state, object, mut wants) = (self.state(), Object(pin.digest()), Vec::new());
+        let mut state = self.state();
+        let object = Object(pin.digest());
+        let mut wants = Vec::new();
         let DriverState { readers, scheduler, next, .. } = &mut *state;
         let prefetches = readers.values_mut().filter(|reader| {
             reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
@@ -441,7 +445,8 @@ impl Driver {
             let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
             for run in due.chunk_by(|piece, following| piece + 1 == *following) {
                 *next += 1;
-                let (id, run) = (ReaderId(*next), run[0]..run[0] + run.len() as u32);
+                let id = ReaderId(*next);
+                let run = run[0]..run[0] + run.len() as u32;
                 wants.push(reader.want(id, run.clone(), Urgency::Demand, Some(pin)));
                 reader.raises.push((id, run));
             }
@@ -538,7 +543,8 @@ impl Driver {
     /// Withdraws lost pieces from the cluster. A peer that asks meanwhile is told that they are gone.
     async fn report_losses(self: Arc<Self>, mut losses: mpsc::UnboundedReceiver<Loss>) {
         while let Some(Loss { digest, pieces }) = losses.recv().await {
-            let (mut state, object) = (self.state(), Object(digest));
+            let mut state = self.state();
+            let object = Object(digest);
             let pin = self.store.held(&digest);
             // A new download has told the scheduler already.
             let is_absent =
@@ -572,7 +578,8 @@ impl Driver {
 
     /// Advertises the retained and the most recently read small blobs; the others wake when a peer asks. Blocks.
     fn advertise_recent(&self) {
-        let (retained, recent) = (self.store.retained(), self.store.recent_asleep());
+        let retained = self.store.retained();
+        let recent = self.store.recent_asleep();
         for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
             self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
         }

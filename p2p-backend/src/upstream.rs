@@ -189,7 +189,8 @@ impl Upstreams {
             None => &registry,
         };
         let answer = remote.open(call).await.map_err(|error| self.failed(via, link, call.path, error))?;
-        let (status, headers) = (answer.status(), answer.headers().clone());
+        let status = answer.status();
+        let headers = answer.headers().clone();
         let mut body = link.client.http().body(answer);
         let is_check = call.authorizes && part.is_some() && remote.authorizes_by_reads();
         if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
@@ -197,7 +198,8 @@ impl Upstreams {
             consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         }
         let body = Payload::Wire(body);
-        let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+        let registry = call.registry.to_owned();
+        let path = call.path.to_owned();
         let answer = Answer { status, headers, via, registry, path, body };
         match part {
             Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
@@ -327,7 +329,8 @@ impl Upstreams {
         if via == Upstream::Registry || !call.authorizes {
             return work.await;
         }
-        let (link, limit) = (&*self.links.get(via, call.registry)?, self.mirror_probe);
+        let link = &*self.links.get(via, call.registry)?;
+        let limit = self.mirror_probe;
         let silent = |_| self.failed(via, link, call.path, UpstreamError::Silent { by: link.name.clone(), limit });
         tokio::time::timeout(limit, work).await.map_err(silent)?
     }

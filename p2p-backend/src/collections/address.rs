@@ -143,15 +143,16 @@ impl Addresses {
     }
 
     fn hub(&self, name: Option<&str>, repository: String, revision: &str, path: &str) -> Result<Address, Error> {
-        let (first, found) =
-            (self.catalog.hubs().next(), self.catalog.hubs().find(|hub| name.is_none_or(|name| name == *hub)));
+        let first = self.catalog.hubs().next();
+        let found = self.catalog.hubs().find(|hub| name.is_none_or(|name| name == *hub));
         let source = found.ok_or_else(|| {
             let named = name.map(|name| format!(" {name:?}")).unwrap_or_default();
             Error::Invalid(format!(
                 "no hub{named} is configured on this mirror; add a [[source]] with kind = \"huggingface\""
             ))
         })?;
-        let (revision, path) = (revision.to_owned(), path.trim_matches('/').to_owned());
+        let revision = revision.to_owned();
+        let path = path.trim_matches('/').to_owned();
         Ok(Address::Hub { source: source.to_owned(), is_first: found == first, repository, revision, path })
     }
 

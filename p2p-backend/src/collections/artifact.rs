@@ -189,7 +189,8 @@ impl Artifacts {
             bytes = self.manifest(registry, repo, &format!("sha256:{}", best.object()?.0), caller).await?;
             manifest = read_manifest(&bytes)?;
         }
-        let (origin, Manifest { config, layers, .. }) = (Origin::Registry { registry, repo }, manifest);
+        let origin = Origin::Registry { registry, repo };
+        let Manifest { config, layers, .. } = manifest;
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
         let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
         let access = |layer: &Descriptor| layer.object().map(|stated| self.scopes.access(&origin.to_string(), stated));
@@ -204,7 +205,8 @@ impl Artifacts {
                 serde_json::from_slice(&self.reader.read_all(&file("config", config)?, caller).await?)
                     .unwrap_or_default();
             if !wanted.is(&own) {
-                let (os, architecture) = (&own["os"], &own["architecture"]);
+                let os = &own["os"];
+                let architecture = &own["architecture"];
                 return Err(Error::Missing(format!(
                     "it is only for {os} on {architecture}, not for {}",
                     wanted.0.join("/")

@@ -109,7 +109,8 @@ pub(crate) struct Ledger {
 impl Ledger {
     /// Blocks.
     pub(crate) fn load(store: Arc<Store>, tasks: Tasks) -> Arc<Self> {
-        let (dir, mut records) = (store.dir().with_file_name("collections"), BTreeMap::new());
+        let dir = store.dir().with_file_name("collections");
+        let mut records = BTreeMap::new();
         for path in std::fs::read_dir(&dir)
             .into_iter()
             .flatten()
@@ -169,13 +170,15 @@ impl Ledger {
 
     /// Changes the record of a URL, which is none if there is none. Blocks.
     fn change_now(&self, url: &str, change: impl FnOnce(&mut Option<Record>)) -> io::Result<()> {
-        let (mut reservations, before) = (lock(&self.reservations), self.get(url));
+        let mut reservations = lock(&self.reservations);
+        let before = self.get(url);
         let mut record = before.as_deref().cloned();
         change(&mut record);
         if record.as_ref() == before.as_deref() {
             return Ok(());
         }
-        let (kept, keeps) = (before.is_some_and(|it| it.keeps()), record.as_ref().is_some_and(Record::keeps));
+        let kept = before.is_some_and(|it| it.keeps());
+        let keeps = record.as_ref().is_some_and(Record::keeps);
         let written = self.write(url, record.as_ref(), kept || keeps);
         // On a full disk a pin must still end.
         if written.is_ok() || (kept && !keeps) || record.is_none() {
@@ -191,7 +194,8 @@ impl Ledger {
     }
 
     fn write(&self, url: &str, record: Option<&Record>, syncs: bool) -> io::Result<()> {
-        let (path, new) = (self.dir.join(blake3::hash(url.as_bytes()).to_string()), self.dir.join("new"));
+        let path = self.dir.join(blake3::hash(url.as_bytes()).to_string());
+        let new = self.dir.join("new");
         if !self.store.is_locked() {
             return Err(io::Error::other("the directory is not in use"));
         }
@@ -255,7 +259,8 @@ impl Ledger {
 
     /// Evicts those of the blobs that are not retained or being read. Returns the freed bytes.
     pub(crate) async fn delete(self: &Arc<Self>, blobs: Vec<Digest>) -> u64 {
-        let (store, ledger) = (self.store.clone(), self.clone());
+        let store = self.store.clone();
+        let ledger = self.clone();
         let delete = move || {
             ledger.release_reservations();
             store.prune(Some(&blobs.into_iter().collect()), 0).freed

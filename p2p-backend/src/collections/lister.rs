@@ -86,7 +86,8 @@ impl Lister {
     pub(crate) async fn list(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Arc<Listing>, Error> {
         let listing = Arc::new(Box::pin(self.list_anew(address, caller)).await.map_err(|error| error.about(address))?);
         self.ledger.note_listing(&listing).await;
-        let (mut listings, mut files) = (lock(&self.listings), 0);
+        let mut listings = lock(&self.listings);
+        let mut files = 0;
         listings.retain(|other| {
             files += other.files.len();
             other.address != listing.address && files <= MAX_FILES

@@ -160,7 +160,8 @@ impl Listing {
             executable: file.is_executable,
             from_start: file.object.check() == Check::Git,
         };
-        let (is_file, files) = (self.shape == Shape::File, self.files.iter().map(describe).collect());
+        let is_file = self.shape == Shape::File;
+        let files = self.files.iter().map(describe).collect();
         Ok(api::Listing { url: self.url(), name: self.name.clone(), is_file, files })
     }
 }

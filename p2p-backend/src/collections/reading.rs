@@ -208,7 +208,8 @@ impl Reader {
 
     /// Reads a small file.
     pub(crate) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
-        let ((pin, context), mut all) = (self.open(file, caller, Urgency::Demand).await?, Vec::new());
+        let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
+        let mut all = Vec::new();
         self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes)).await.map_err(|error| explain(file, error))?;
         Ok(all)
     }
@@ -228,7 +229,9 @@ impl Reader {
                 progress.done.fetch_add(file.size, Ordering::Relaxed);
                 return Ok(sums.concat());
             }
-            let (mut sums, mut hash, mut read) = (Vec::new(), blake3::Hasher::new(), 0);
+            let mut sums = Vec::new();
+            let mut hash = blake3::Hasher::new();
+            let mut read = 0;
             // A reader's bytes never span two pieces.
             let take = |bytes: Bytes| {
                 progress.done.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -271,7 +274,8 @@ impl Reader {
 
     /// Brings all files of a listing, which are retained, onto this node's disk.
     pub(crate) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
-        let (store, blobs) = (self.store.clone(), listing.blobs());
+        let store = self.store.clone();
+        let blobs = listing.blobs();
         self.tasks
             .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))
             .await;

@@ -52,7 +52,8 @@ impl Revisions {
 
     /// Returns this node's lines and, unless those have `digest`, the cluster's.
     pub(crate) async fn lines(&self, address: &Address, digest: Option<&Digest>) -> Vec<String> {
-        let (key, mut lines) = (key_of(address), Vec::<String>::new());
+        let key = key_of(address);
+        let mut lines = Vec::<String>::new();
         let add = |lines: &mut Vec<String>, text: &[u8]| {
             for line in String::from_utf8_lossy(text).lines().take(MAX_LINES) {
                 lines.extend((!lines.iter().any(|known| known == line)).then(|| line.to_owned()));
@@ -75,7 +76,8 @@ impl Revisions {
     /// Records an image for this node and the cluster.
     pub(crate) async fn note_image(&self, address: &Address, parts: &[Digest]) {
         let parts: Vec<String> = parts.iter().map(short).collect();
-        let (key, line) = (key_of(address), format!("{}\t{}", address.revision(), parts.join(" ")));
+        let key = key_of(address);
+        let line = format!("{}\t{}", address.revision(), parts.join(" "));
         let before = self.documents.get(key).await;
         if before
             .as_ref()

@@ -36,7 +36,9 @@ impl Writer {
     }
 
     pub(crate) async fn store(&self, file: &File, first: u64, body: Body) -> Result<(), Error> {
-        let (pin, mut body, mut buffer) = (self.pin_of(file).await?, body.into_data_stream(), BytesMut::new());
+        let pin = self.pin_of(file).await?;
+        let mut body = body.into_data_stream();
+        let mut buffer = BytesMut::new();
         let changed =
             || Error::Invalid("its bytes do not match the stated size and sha256; was it changed meanwhile?".into());
         let mut writing = None;
@@ -48,7 +50,9 @@ impl Writer {
                     .map_err(|_| Error::Invalid("its upload has stalled".into()))?;
                 buffer.extend_from_slice(&next.and_then(Result::ok).ok_or_else(changed)?);
             }
-            let (driver, pin, bytes) = (self.driver.clone(), pin.clone(), buffer.split_to(length).freeze());
+            let driver = self.driver.clone();
+            let pin = pin.clone();
+            let bytes = buffer.split_to(length).freeze();
             // The next piece arrives meanwhile.
             let next = tokio::task::spawn_blocking(move || driver.insert(&pin, piece, &bytes));
             if let Some(previous) = writing.replace(next) {

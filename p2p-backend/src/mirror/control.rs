@@ -73,7 +73,8 @@ impl Control {
         let listed = features.pins.clone();
         let status = features.status.clone();
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
-        let (asked, raised) = (epoch.clone(), epoch);
+        let asked = epoch.clone();
+        let raised = epoch;
         let prune = async move |services, body| {
             let pruned = prune(services, body).await;
             raised.fetch_add(1, Ordering::Relaxed);

@@ -64,14 +64,16 @@ impl Image {
             r#""annotations":{{"{BOOTSTRAP}":"true","containerd.io/snapshot/nydus-fs-version":"{}"}},"#,
             version.number()
         );
-        let (mut others, mut entries) = (Vec::new(), Vec::new());
+        let mut others = Vec::new();
+        let mut entries = Vec::new();
         for architecture in ARCHITECTURES {
             let platform = format!(r#""architecture":"{architecture}","os":"linux""#);
             let config = Part::new(
                 CONFIG,
                 format!(r#"{{{platform},"rootfs":{{"diff_ids":["sha256:{}"],"type":"layers"}}}}"#, layer.digest),
             );
-            let (described, layers) = (config.descriptor("", ""), layer.descriptor(&labels, ""));
+            let described = config.descriptor("", "");
+            let layers = layer.descriptor(&labels, "");
             let manifest =
                 format!(r#"{{"config":{described},"layers":[{layers}],"mediaType":"{MANIFEST}","schemaVersion":2}}"#);
             let manifest = Part::new(MANIFEST, manifest);
@@ -102,7 +104,9 @@ pub(super) fn by_file<'a>(listing: &'a Listing, mut sums: &'a [u8]) -> Option<Ve
 }
 
 fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error> {
-    let (mut blobs, mut tables, mut numbers) = (Vec::new(), Vec::new(), HashMap::new());
+    let mut blobs = Vec::new();
+    let mut tables = Vec::new();
+    let mut numbers = HashMap::new();
     for (file, sums) in by_file(listing, sums).ok_or_else(|| Error::Invalid("its sums are incomplete".into()))? {
         let chunk = |(index, sum): (u32, &[u8; 32])| {
             let range = u64::from(index) * PIECE..file.size.min((u64::from(index) + 1) * PIECE);
@@ -130,9 +134,11 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
     }
     let stat = |permissions| Stat { permissions, ..Stat::default() };
     let node = |permissions, kind| Node { stat: stat(permissions), xattrs: Default::default(), kind, implied: false };
-    let (mut tree, mut prefetch) = (Tree::new(stat(0o755)), Vec::new());
+    let mut tree = Tree::new(stat(0o755));
+    let mut prefetch = Vec::new();
     for file in &listing.files {
-        let (mut parent, (folders, name)) = (Tree::ROOT, file.path.rsplit_once('/').unwrap_or(("", &file.path)));
+        let mut parent = Tree::ROOT;
+        let (folders, name) = file.path.rsplit_once('/').unwrap_or(("", &file.path));
         for folder in folders.split_terminator('/') {
             let known = tree.children(parent).and_then(|children| children.get(OsStr::new(folder))).copied();
             parent = known

@@ -87,7 +87,8 @@ impl ModelRegistry {
 
     /// Whether a request names this mirror as its registry, or names none and a collection.
     pub(crate) fn serves(&self, request: &Request) -> bool {
-        let (uri, headers) = (request.uri(), request.headers());
+        let uri = request.uri();
+        let headers = request.headers();
         let names_one = headers.contains_key(REGISTRY)
             || uri.query().is_some_and(|query| query.contains("ns="))
             || uri.host().is_some();
@@ -138,8 +139,8 @@ impl ModelRegistry {
             }
             path => split(path).ok_or_else(missing)?,
         };
-        let (address, caller) =
-            (self.addresses.of_image(repository).ok_or_else(missing)??, Caller::new(&request.headers, Listener::Pods));
+        let address = self.addresses.of_image(repository).ok_or_else(missing)??;
+        let caller = Caller::new(&request.headers, Listener::Pods);
         match (verb, reference.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok())) {
             ("manifests", None) if is_tag(reference) => {
                 self.part(&address.tagged(reference), None, &caller, request).await
@@ -173,7 +174,8 @@ impl ModelRegistry {
         })??;
         let Part { media_type, digest, bytes } =
             wanted.and_then(|wanted| image.part(wanted)).unwrap_or(&image.index).clone();
-        let (size, mut answer) = (bytes.len() as u64, Response::new(Body::empty()));
+        let size = bytes.len() as u64;
+        let mut answer = Response::new(Body::empty());
         let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
             Wanted::Part(range) if request.method == Method::GET => {
                 *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -243,7 +245,8 @@ impl ModelRegistry {
         caller: &Caller,
         request: &Parts,
     ) -> Result<Response, Error> {
-        let (file, headers) = (listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?, &request.headers);
+        let file = listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?;
+        let headers = &request.headers;
         if let Address::Put { id, .. } = &listing.address {
             self.ledger.require_unexpired(id).map_err(|error| error.about(&listing.address))?;
         }

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn registry_message_is_kept() {
         let error_body = |body: &'static str| {
-            let (by, status) = ("r.example".to_owned(), StatusCode::BAD_GATEWAY);
+            let by = "r.example".to_owned();
+            let status = StatusCode::BAD_GATEWAY;
             UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.error_body()
         };
         let errors = r#"[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]"#;

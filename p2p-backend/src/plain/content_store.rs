@@ -82,7 +82,8 @@ impl ContentStore {
     /// Compares all of a blob with its digest and its sums, and returns the last piece.
     fn read_whole(&self, blob: &StoredBlob, digest: Digest, sums: &[[u8; 32]]) -> io::Result<Bytes> {
         let damaged = || io::Error::other("containerd's copy is gone, or does not match its digest");
-        let (mut hash, mut left) = (WholeHash::new(digest, blob.size).ok_or_else(damaged)?, blob.size);
+        let mut hash = WholeHash::new(digest, blob.size).ok_or_else(damaged)?;
+        let mut left = blob.size;
         for (piece, sum) in (0..).zip(sums).take_while(|_| !self.tasks.is_stopping()) {
             let bytes = blob.daemon.ask(&Request::Read { blob: digest.to_string(), piece, sum: *sum })?;
             if bytes.len() as u64 != left.min(nydus_registry::offload::PIECE) || blake3::hash(&bytes) != *sum {

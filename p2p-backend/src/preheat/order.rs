@@ -148,7 +148,8 @@ impl Worker {
 
     /// Returns whether readers of this node are waiting for pieces, once that is no longer `known`.
     pub(crate) async fn watch_demand(&self, known: bool) -> bool {
-        let (begin, mut seen) = (Instant::now(), Instant::now());
+        let begin = Instant::now();
+        let mut seen = Instant::now();
         while begin.elapsed() < WATCH_TIME {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let has_demand = self.driver.has_demand();
@@ -183,11 +184,13 @@ impl Worker {
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
         if !self.store.fits(total) {
-            let (total, room) = (Size(total), Size(self.store.room()));
+            let total = Size(total);
+            let room = Size(self.store.room());
             return Err(format!("no room for {total} in a cache of {room}; raise `quota`, or free space on its disk"));
         }
         let take = |part: Part| {
-            let (own, context) = (self.clone(), part.pieces.is_some().then(|| admit(part.clone())));
+            let own = self.clone();
+            let context = part.pieces.is_some().then(|| admit(part.clone()));
             async move {
                 match context {
                     Some(context) => own.take(&part, context.await?).await,
@@ -203,7 +206,8 @@ impl Worker {
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
         let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
         pin.note_stated(context.stated());
-        let (pieces, limit) = (part.pieces.clone().unwrap_or_default(), self.upstreams.whole_blob());
+        let pieces = part.pieces.clone().unwrap_or_default();
+        let limit = self.upstreams.whole_blob();
         // What is cached already must not make room for the rest.
         pieces.clone().for_each(|piece| pin.touch(piece));
         match tokio::time::timeout(

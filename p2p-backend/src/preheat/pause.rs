@@ -78,7 +78,8 @@ mod tests {
 
     /// Returns the seconds until work of 2 s is done, if readers wait from the first second on for `busy`.
     async fn seconds(busy: u64) -> u64 {
-        let (pause, begin) = (Pause::default(), Instant::now());
+        let pause = Pause::default();
+        let begin = Instant::now();
         let change = |known| async move {
             let is_first = begin.elapsed().is_zero();
             sleep(Duration::from_secs(if known {

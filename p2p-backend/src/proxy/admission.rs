@@ -141,7 +141,9 @@ impl Proxy {
         first: Option<Range<u64>>,
         waits_for_whole: bool,
     ) -> <Check as Future>::Output {
-        let (begun, limit, check) = (Instant::now(), self.headers_within, self.check(content, first.clone()));
+        let begun = Instant::now();
+        let limit = self.headers_within;
+        let check = self.check(content, first.clone());
         if !waits_for_whole {
             let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
@@ -171,9 +173,11 @@ impl Proxy {
 
     /// Callers share a check, so that only the first fetches pieces before the registry has answered.
     fn check(self: &Arc<Self>, content: &ContentRequest, first: Option<Range<u64>>) -> Shared<Check> {
-        let (proxy, context, mark) = (self.clone(), content.context.clone(), content.mark);
-        let (mut checks, key) =
-            (lock(&self.checks), (context.key, context.hops.clone(), context.no_peer, context.urgency));
+        let proxy = self.clone();
+        let context = content.context.clone();
+        let mark = content.mark;
+        let mut checks = lock(&self.checks);
+        let key = (context.key, context.hops.clone(), context.no_peer, context.urgency);
         if let Some(check) = checks.get(&key).and_then(WeakShared::upgrade) {
             return check;
         }

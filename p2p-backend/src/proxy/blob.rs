@@ -35,8 +35,10 @@ impl Proxy {
         request: &Parts,
     ) -> Result<Response, Failure> {
         let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let (head, daemon) = (request.method == Method::HEAD, daemon(&request.headers));
-        let (context, prefetches) = (Arc::new(context), prefetch::is_wanted(&request.headers, self.prefetch));
+        let head = request.method == Method::HEAD;
+        let daemon = daemon(&request.headers);
+        let context = Arc::new(context);
+        let prefetches = prefetch::is_wanted(&request.headers, self.prefetch);
         let content = ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches };
         self.blob(&content, &request.headers, permit).await
     }
@@ -50,7 +52,8 @@ impl Proxy {
         if content.head && headers.contains_key(CONFIRM) {
             return self.confirm(&content.context).await;
         }
-        let (begun, lists) = (Instant::now(), content.head && headers.contains_key(CACHED));
+        let begun = Instant::now();
+        let lists = content.head && headers.contains_key(CACHED);
         if !lists {
             self.driver.wake(content.context.digest()).await;
         }

@@ -147,11 +147,13 @@ impl Proxy {
             return;
         }
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
-        let (proxy, accept) = (self.clone(), request.call.accept.cloned());
+        let proxy = self.clone();
+        let accept = request.call.accept.cloned();
         self.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
-            let (request, asked) = (TagRequest::new(call, true, ANONYMOUS_TOKEN), Instant::now());
+            let request = TagRequest::new(call, true, ANONYMOUS_TOKEN);
+            let asked = Instant::now();
             let answer = proxy.upstreams.probe().head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
             let kept = proxy.described_manifest(&request, headers);

@@ -37,8 +37,9 @@ impl Proxy {
         if !self.names.should_ask(key) {
             return;
         }
-        let (own, path, [registry, repo]) =
-            (self.clone(), format!("/v2/{repo}/manifests/{digest}"), [registry, repo].map(str::to_owned));
+        let own = self.clone();
+        let path = format!("/v2/{repo}/manifests/{digest}");
+        let [registry, repo] = [registry, repo].map(str::to_owned);
         self.tasks.spawn(async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: Some(&ANY_MANIFEST), ..Call::default() };

@@ -89,7 +89,8 @@ impl Proxy {
             return failure;
         };
         let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else { return failure };
-        let (origin, mut repositories) = (format!("{registry}/{repo}"), lock(&self.repositories));
+        let origin = format!("{registry}/{repo}");
+        let mut repositories = lock(&self.repositories);
         match &**error {
             UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, challenges, .. } if !challenges.is_empty() => {
                 repositories.note(origin, challenges);
@@ -99,8 +100,9 @@ impl Proxy {
             | UpstreamError::Unreachable { .. }
             | UpstreamError::Silent { .. } => {
                 if let Some(known) = repositories.0.get(&origin) {
-                    let (by, status, challenges) =
-                        (registry.clone(), StatusCode::UNAUTHORIZED, known.challenges.clone());
+                    let by = registry.clone();
+                    let status = StatusCode::UNAUTHORIZED;
+                    let challenges = known.challenges.clone();
                     let body = Bytes::from(format!("its last challenge, repeated because {error}"));
                     return UpstreamError::Refused { by, status, challenges, body }.into();
                 }
@@ -122,7 +124,8 @@ impl Proxy {
         if !is_probed || self.is_fresh(&access) {
             return;
         }
-        let (proxy, context) = (self.clone(), context.clone());
+        let proxy = self.clone();
+        let context = context.clone();
         self.probe(access.clone(), false, async move {
             let answer = proxy.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {

@@ -40,7 +40,8 @@ impl Prefixed {
         let with_port = with_port.map(|(host, port)| format!("{host}:{port}"));
         let name = canonical(with_port.as_deref().filter(|_| !parser.lists(prefix)).unwrap_or(prefix));
         let is_registry = !RESERVED.contains(&prefix) && (parser.lists(&name) || name.contains('.'));
-        let (registry, uri) = (name.parse().ok()?, format!("/v2/{rest}").parse().ok()?);
+        let registry = name.parse().ok()?;
+        let uri = format!("/v2/{rest}").parse().ok()?;
         is_registry.then(|| Self { prefix: prefix.to_owned(), registry, uri })
     }
 

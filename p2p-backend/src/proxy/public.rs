@@ -61,7 +61,8 @@ impl Proxy {
         let contents = image.manifests.iter().map(|text| manifest(text)).chain(image.blobs.iter().filter_map(blob));
         // The tag comes last, so that it never names what cannot be pulled.
         let mut is_refused = false;
-        let (names, origin) = (&self.names, format!("{}/{}", canonical(&image.registry), image.repository));
+        let names = &self.names;
+        let origin = format!("{}/{}", canonical(&image.registry), image.repository);
         let note = |(at, text): (usize, &String)| {
             names.note_manifest(&self.scopes, &origin, image.tag.as_deref().filter(|_| at == 0), text.as_bytes())
         };
@@ -78,7 +79,8 @@ impl Proxy {
 
     /// Returns whether the content is public; none if the registry has failed.
     async fn record(self: &Arc<Self>, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
-        let (repo, kind) = (&image.repository, if content.manifest.is_some() { "manifests" } else { "blobs" });
+        let repo = &image.repository;
+        let kind = if content.manifest.is_some() { "manifests" } else { "blobs" };
         let path = format!("/v2/{repo}/{kind}/{}", content.reference);
         let uri = format!("{path}?ns={}", image.registry).parse().ok();
         let parsed = uri.and_then(|uri| self.parser.read(&Method::HEAD, &uri, &HeaderMap::new()).ok());
@@ -175,7 +177,8 @@ impl Proxy {
             Target::Manifest { digest: wanted, .. } => *wanted == digest,
             _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
         };
-        let (media_type, age) = (record.header_value(MEDIA_TYPE)?, record.age()?);
+        let media_type = record.header_value(MEDIA_TYPE)?;
+        let age = record.age()?;
         is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
     }
 }

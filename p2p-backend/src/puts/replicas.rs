@@ -104,7 +104,8 @@ impl Replicas {
         }
         let mut fetching = lock(&self.fetching);
         let (fetch, _) = fetching.entry(id).or_insert_with(|| {
-            let (own, fetch) = (self.clone(), Arc::new(Fetch::default()));
+            let own = self.clone();
+            let fetch = Arc::new(Fetch::default());
             (
                 fetch.clone(),
                 self.tasks.spawn(async move {
@@ -121,7 +122,8 @@ impl Replicas {
                 }),
             )
         });
-        let (done, failure) = (fetch.progress.get().0, fetch.failure.get().cloned());
+        let done = fetch.progress.get().0;
+        let failure = fetch.failure.get().cloned();
         failure
             .inspect(|_| drop(fetching.remove(&id)))
             .map_or(Ok(Answer::Fetching(done)), |failure| Ok(Answer::Failed(failure)))
@@ -130,7 +132,8 @@ impl Replicas {
     /// Removes a put from this node, pinned or not. Returns the freed bytes.
     async fn drop_put(&self, id: PutId) -> Result<u64, Error> {
         lock(&self.fetching).remove(&id).inspect(|(_, task)| task.abort());
-        let (url, mut blobs) = (id.address().to_string(), Vec::new());
+        let url = id.address().to_string();
+        let mut blobs = Vec::new();
         self.lister.forget(&url);
         for record in self.ledger.records().iter().filter(|record| record.url.starts_with(&url)) {
             self.ledger.change(record.url.clone(), |record| *record = None).await?;
@@ -166,8 +169,10 @@ impl Replicas {
         candidates.sort_by_cached_key(|(peer, is_near)| {
             (is_holder(peer), !is_near, *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes())
         });
-        let (me, others) = (self.peers.peer().map(|me| me.0), usize::from(wanted).saturating_sub(1));
-        let (mut chosen, mut reasons) = (Vec::<(Peer, u32)>::new(), BTreeSet::new());
+        let me = self.peers.peer().map(|me| me.0);
+        let others = usize::from(wanted).saturating_sub(1);
+        let mut chosen = Vec::<(Peer, u32)>::new();
+        let mut reasons = BTreeSet::new();
         let replica = loop {
             chosen
                 .extend(std::iter::from_fn(|| candidates.pop()).take(others - chosen.len()).map(|(peer, _)| (peer, 0)));
@@ -184,7 +189,8 @@ impl Replicas {
             let replica = Replica { wanted, holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect() };
             let mut answers =
                 join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, id, Some(replica.clone())))).await.into_iter();
-            let (mut held, mut bytes) = (0, 0);
+            let mut held = 0;
+            let mut bytes = 0;
             chosen.retain_mut(|(peer, silences)| {
                 let answer = answers.next().flatten();
                 *silences = if answer.is_some() { 0 } else { *silences + 1 };

@@ -101,8 +101,8 @@ mod tests {
 
     fn rewritten(rule: &str) -> Result<Option<String>, String> {
         let settings = Settings::parse(&format!("[[proxy.rule]]\n{rule}"), Path::new("x"));
-        let (settings, url) =
-            (settings.map_err(|error| error.to_string())?, "http://a.example/b/c?d=1".parse().unwrap());
+        let settings = settings.map_err(|error| error.to_string())?;
+        let url = "http://a.example/b/c?d=1".parse().unwrap();
         Ok(settings
             .proxy
             .rules

@@ -89,7 +89,8 @@ impl Catalog {
             Some(token)
         };
         let for_hub = theirs.authorization.as_ref().filter(|_| source.kind == Kind::HuggingFace).and_then(token);
-        let (authorization, query) = (for_hub.or_else(|| theirs.authorization.clone()), theirs.query.clone());
+        let authorization = for_hub.or_else(|| theirs.authorization.clone());
+        let query = theirs.query.clone();
         let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
         Ok(Credential { authorization, query, is_lent, filter: None })
     }

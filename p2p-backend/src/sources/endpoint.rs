@@ -148,8 +148,8 @@ impl Endpoint {
                 }
                 // The file or the rights to it may have changed since its document.
                 Err(Failure::Upstream(error)) if !is_last_try && is_about_file(&error) => {
-                    let (question, before) =
-                        (self.source.about_file(&file.locator, &file.credential), Some(file.document));
+                    let question = self.source.about_file(&file.locator, &file.credential);
+                    let before = Some(file.document);
                     let key = self.source.key(&file_name(&file.locator), &file.credential);
                     let answer =
                         self.source.flight(key, question, before).await.map_err(|_| Failure::Upstream(error))?;
@@ -179,7 +179,8 @@ impl Endpoint {
             Wanted::Part(range) => (range, true),
             Wanted::Unsatisfiable => return Err(Failure::Range { size }),
         };
-        let (begun, Object(digest)) = (Instant::now(), access.object);
+        let begun = Instant::now();
+        let Object(digest) = access.object;
         self.driver.wake(digest).await;
         self.driver.agreed_size(access.object, size, &self.source.client.label())?;
         let pin = self.store.pin(digest, size);
@@ -192,7 +193,8 @@ impl Endpoint {
         self.driver.admit(&access, size);
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
         self.note_name(&file.locator, access.object, size, access.caller.is_none());
-        let (key, credential) = (self.keys.key(&access), file.credential.clone());
+        let key = self.keys.key(&access);
+        let credential = file.credential.clone();
         let whole = range == (0..size) || is_open_ended(asked);
         let context =
             Arc::new(FetchContext { key, credential, whole, ..FetchContext::new(access).ok_or(Failure::Path)? });
@@ -241,7 +243,8 @@ impl Endpoint {
         if is_wrong() {
             return Ok(None);
         }
-        let (mut opened, wanted) = (self.verified(pin, context, range.clone()), range.end - range.start);
+        let mut opened = self.verified(pin, context, range.clone());
+        let wanted = range.end - range.start;
         let end = tokio::time::Instant::now() + self.source.timeouts.headers;
         while let early @ 1.. = opened.reader.left().saturating_sub(wanted) {
             // Cached bytes are ready at once, so the timeout alone would never be polled.
@@ -319,9 +322,11 @@ impl Endpoint {
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let resolved = self.source.resolve(&file.locator, &file.credential).await?;
-        let (url, document) = (resolved.url, successful(resolved.document)?);
+        let url = resolved.url;
+        let document = successful(resolved.document)?;
         let hash = document.object().zip(document.head.size).and_then(|(object, size)| WholeHash::new(object.0, size));
-        let (asked, size) = (request.header(RANGE), document.head.size.unwrap_or_default());
+        let asked = request.header(RANGE);
+        let size = document.head.size.unwrap_or_default();
         let is_bounded =
             matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
         if hash.is_none() {
@@ -370,7 +375,8 @@ impl Endpoint {
         self.driver.agreed_size(access.object, size, &self.source.client.label())?;
         self.driver.admit(&access, size);
         self.note_name(locator, access.object, size, access.caller.is_none());
-        let (key, credential) = (self.keys.key(&access), file.credential);
+        let key = self.keys.key(&access);
+        let credential = file.credential;
         Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
     }
 

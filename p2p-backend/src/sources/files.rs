@@ -33,7 +33,8 @@ pub(super) async fn answer(
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
-    let (locator, credential) = (request.path.clone(), credential(request));
+    let locator = request.path.clone();
+    let credential = credential(request);
     let question = source.about_file(&locator, &credential).revalidated(request.revalidates);
     let document = source.document(question).await?;
     let is_relayed = match request.method {

@@ -58,7 +58,8 @@ async fn ask<D: Future<Output = Option<Document>>>(
     question: impl Fn(&Credential) -> Question,
     derived: impl Fn() -> D,
 ) -> Outcome {
-    let (own, anonymous) = (question(&request.credential).revalidated(request.revalidates), Credential::default());
+    let own = question(&request.credential).revalidated(request.revalidates);
+    let anonymous = Credential::default();
     let is_known_private = async || source.own_copy(&own).await.is_some_and(|copy| !copy.head.is_refusal);
     if source.caller(&request.credential).is_some() && !is_known_private().await {
         match source.document_or(question(&anonymous).revalidated(request.revalidates), derived()).await {
@@ -126,7 +127,8 @@ pub(super) fn read_route(path: &str) {
 
 /// For fuzzing only.
 pub(super) fn read_tree(bytes: &[u8]) {
-    let (mut entries, mut document) = (tree::Tree::default(), Document::default());
+    let mut entries = tree::Tree::default();
+    let mut document = Document::default();
     if entries.add(bytes).is_ok() {
         entries.write_into(&mut document);
         assert!(tree::Tree::default().add(&document.body).is_ok(), "the written tree is malformed");

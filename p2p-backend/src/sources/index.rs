@@ -43,7 +43,8 @@ pub(super) async fn answer(
         ["simple", project @ ""] => page(source, request, project).await,
         ["simple", project, ""] => page(source, request, &name::normalize(project).ok_or(Failure::Route)?).await,
         ["files", _, _, ..] => {
-            let (locator, credential) = (request.path["files/".len()..].to_owned(), request.credential.clone());
+            let locator = request.path["files/".len()..].to_owned();
+            let credential = request.credential.clone();
             let document = successful(
                 source.document(source.about_file(&locator, &credential).revalidated(request.revalidates)).await?,
             )?;

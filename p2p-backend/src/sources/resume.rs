@@ -23,8 +23,10 @@ const MAX_OBJECTS: usize = 1024;
 /// An object with more unverified beginnings is not resumed.
 const MAX_PREFIXES: usize = 64;
 
-/// After so many mismatches in a row, a file is refused for so many seconds: a client that makes progress would try for ever.
-const HOPELESS: (u32, u64) = (3, 60);
+/// After so many in a row a file is refused: a client that makes progress would try for ever.
+const MAX_MISMATCHES: u32 = 3;
+/// For so long.
+const REFUSAL_SECONDS: u64 = 60;
 
 /// A length, and the hash of so many bytes.
 type Prefix = (u64, Vec<u8>);
@@ -48,7 +50,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn is_hopeless(&self) -> bool {
-        self.mismatches >= HOPELESS.0 && seconds_since_1970() < self.changed + HOPELESS.1
+        self.mismatches >= MAX_MISMATCHES && seconds_since_1970() < self.changed + REFUSAL_SECONDS
     }
 }
 

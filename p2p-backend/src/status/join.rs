@@ -31,7 +31,8 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     }
     let mut items: Vec<Item> =
         names.iter().map(|name| Item { name: shown(name), size: name.size(), held: Vec::new() }).collect();
-    let (mut transfers, mut problems) = (Vec::new(), Vec::new());
+    let mut transfers = Vec::new();
+    let mut problems = Vec::new();
     for (node, Reported { summary, .. }) in all.iter().enumerate() {
         let mut held = BTreeMap::<usize, u64>::new();
         for (blob, bytes) in &summary.held {
@@ -136,7 +137,8 @@ mod tests {
         ]
         .map(|summary| reported(&summary));
         let item = |name: &str, size, held: &[_]| Item { name: Some(name.into()), size: size * MIB, held: held.into() };
-        let (full, public) = (join(&all, true), join(&all, false));
+        let full = join(&all, true);
+        let public = join(&all, false);
         let rest = [item("r/app", 3, &[(1, MIB)]), item(UNNAMED, 1, &[(1, MIB)])];
         assert_eq!(full.items, [&[item("r/app:1", 6, &[(0, 6 * MIB), (1, MIB)])][..], &rest].concat());
         assert_eq!((full.saved, full.transfers[0].name.as_deref(), full.transfers[0].held), (8, Some("r/app:1"), MIB));

@@ -39,11 +39,13 @@ impl Overview {
 
     /// Returns the node's status, or `None` before it has started.
     pub(crate) fn status(&self) -> Option<Diagnosis> {
-        let (node, metrics) = (self.peers.node()?, &self.metrics);
+        let node = self.peers.node()?;
+        let metrics = &self.metrics;
         let table = node.table();
         let own = find(&table, &node.identity().peer())?;
         let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
-        let (registry, peers) = (bytes("registry"), bytes("peer"));
+        let registry = bytes("registry");
+        let peers = bytes("peer");
         let taken = registry + peers;
         let status = Status {
             peer: own.peer().to_string(),

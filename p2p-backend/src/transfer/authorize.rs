@@ -44,7 +44,8 @@ impl EarlyReader<'_> {
 
 impl Drop for EarlyReader<'_> {
     fn drop(&mut self) {
-        let (mut state, object) = (self.driver.state(), self.object);
+        let mut state = self.driver.state();
+        let object = self.object;
         state
             .readers
             .entry(self.id)
@@ -89,9 +90,11 @@ impl Authorizer {
         context: &Arc<FetchContext>,
         first: &Range<u64>,
     ) -> Result<Option<(u64, Held)>, Arc<UpstreamError>> {
-        let (object, pin) = (context.access.object, self.driver.store.held(&context.digest()));
+        let object = context.access.object;
+        let pin = self.driver.store.held(&context.digest());
         let (pieces, part) = self.first_pieces(context, first, pin.as_ref());
-        let (mut reader, (sender, verdict)) = (LocalReader::new(context, pieces.clone(), part), oneshot::channel());
+        let mut reader = LocalReader::new(context, pieces.clone(), part);
+        let (sender, verdict) = oneshot::channel();
         (reader.verdict, reader.is_early) = (Some(sender), true);
         let group = reader.group.clone();
         let (id, event) = self.driver.state().add_reader(reader, pin.as_ref());
@@ -145,7 +148,8 @@ impl Authorizer {
         first: &Range<u64>,
         pin: Option<&Pin>,
     ) -> (Range<u64>, Option<Range<u64>>) {
-        let (start, end) = (first.start / PIECE, first.end.min(pin.map_or(u64::MAX, |pin| pin.size())).div_ceil(PIECE));
+        let start = first.start / PIECE;
+        let end = first.end.min(pin.map_or(u64::MAX, |pin| pin.size())).div_ceil(PIECE);
         let has_peers = self.driver.state().scheduler.has_peers();
         let end = end.min(match has_peers {
             // Unproved pieces would be read from the registry by each node.
@@ -184,7 +188,8 @@ impl Authorizer {
 
     /// Asks the upstreams, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
     async fn probe(&self, context: &FetchContext, asks_peers: bool) -> Result<u64, Arc<UpstreamError>> {
-        let (access, object) = (context.access.clone(), context.access.object);
+        let access = context.access.clone();
+        let object = context.access.object;
         let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
         let takes_all = self.driver.state().scheduler.takes_unranged(object);

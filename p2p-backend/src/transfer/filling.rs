@@ -50,7 +50,8 @@ impl Filler {
         if !context.hops.is_empty() || !lock(&self.driver.fills.blobs).insert(pin.digest()) {
             return;
         }
-        let (own, pin) = (self.clone(), pin.clone());
+        let own = self.clone();
+        let pin = pin.clone();
         let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() });
         self.driver.tasks.spawn(async move {
             if let Ok(_turn) = own.driver.fills.turns.acquire().await {

@@ -98,8 +98,8 @@ impl InflightPieces {
     }
 
     pub(super) fn interrupt(&mut self, key: Key, draft: &Draft) {
-        let (mut draft, kept) =
-            (draft.lock().unwrap_or_else(PoisonError::into_inner), self.interrupted.entry(key).or_default());
+        let mut draft = draft.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.interrupted.entry(key).or_default();
         if draft.len() > kept.len() {
             *kept = std::mem::take(&mut draft);
         }

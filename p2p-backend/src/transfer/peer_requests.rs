@@ -153,7 +153,8 @@ impl Requester {
 
 impl Receiver {
     async fn receive(&mut self, mut answer: Answer) -> End {
-        let (mut records, mut introductions) = (Records::default(), 0);
+        let mut records = Records::default();
+        let mut introductions = 0;
         loop {
             match answer.next().await {
                 Ok(Some(part)) => {
@@ -240,7 +241,8 @@ impl Receiver {
                 coming.left = coming.left.saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
                 if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
                     (coming.reported, coming.reported_at) = (got, Instant::now());
-                    let (piece, got) = (coming.piece, u32::try_from(got).unwrap_or(u32::MAX));
+                    let piece = coming.piece;
+                    let got = u32::try_from(got).unwrap_or(u32::MAX);
                     self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }
             }
@@ -259,7 +261,8 @@ impl Receiver {
     /// Ends the current piece, complete or not.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
         let Some(PartialPiece { piece, draft, hash, left, .. }) = self.coming.take() else { return };
-        let (outgoing, object) = (self.outgoing, self.object);
+        let outgoing = self.outgoing;
+        let object = self.object;
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }

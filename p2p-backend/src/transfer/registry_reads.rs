@@ -77,7 +77,9 @@ pub(super) struct Body {
 }
 
 pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
-    let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
+    let id = request.reading;
+    let access = request.access();
+    let piece = request.pieces.start;
     let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
     let is_reachable = request.upstream == Upstream::Registry
         || has_mirrors && driver.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
@@ -101,7 +103,8 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
     let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
     let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
-    let (prefix, answered) = (resumed.map(|piece| piece.segments()).unwrap_or_default(), CancellationToken::new());
+    let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
+    let answered = CancellationToken::new();
     let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
     let transfer =
         Transfer { driver: driver.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
@@ -120,7 +123,8 @@ impl Transfer {
             Some((first, memory)) => read_sparse(&self, first, memory).await,
             None => self.read_in_order().await,
         };
-        let (mut state, id) = (self.driver.state(), self.request.reading);
+        let mut state = self.driver.state();
+        let id = self.request.reading;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
             let end = match &error {
@@ -146,19 +150,22 @@ impl Transfer {
 
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
         let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
-        let (pieces, resumed) = (&self.request.pieces, self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>());
+        let pieces = &self.request.pieces;
+        let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
         let Some((pin, mut body)) = self.open(range, self.request.size).await? else {
             return Ok(ReadEnd::RangesIgnored);
         };
         for piece in pieces.clone().take_while(|piece| u64::from(*piece) < pin.pieces()) {
-            let (extent, mut hash) = (pin.extent(piece.into()), blake3::Hasher::new());
+            let extent = pin.extent(piece.into());
+            let mut hash = blake3::Hasher::new();
             let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
             self.take_over(&pin, piece, prefix).await;
             prefix.iter().for_each(|bytes| _ = hash.update(bytes));
             let start = body.at;
             while body.at < extent.end {
-                let (at, bytes) = (body.at, self.next(&mut body, extent.end).await?);
+                let at = body.at;
+                let bytes = self.next(&mut body, extent.end).await?;
                 if body.at == extent.end {
                     self.reserve_write(piece).await;
                 }
@@ -179,7 +186,8 @@ impl Transfer {
         range: Range<u64>,
         known: Option<u64>,
     ) -> Result<Option<(Pin, Body)>, UpstreamError> {
-        let (driver, &ReadRequest { upstream, object, all, .. }) = (&self.driver, &self.request);
+        let driver = &self.driver;
+        let &ReadRequest { upstream, object, all, .. } = &self.request;
         let range = range.start..range.end.min(known.unwrap_or(u64::MAX));
         let authorizes = self.request.authorizes && !self.answered.is_cancelled();
         let call = Call { range: Some(range.clone()), takes_all: all, size: known, authorizes, ..self.context.call() };
@@ -231,7 +239,8 @@ impl Transfer {
             self.driver.feed(Event::RangesIgnored { object: self.request.object });
         }
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
-        let (driver, pin) = (self.driver.clone(), pin.clone());
+        let driver = self.driver.clone();
+        let pin = pin.clone();
         // Its readers see their own failures.
         self.driver.tasks.spawn(async move {
             drop(driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
@@ -259,7 +268,8 @@ impl Transfer {
 
     /// Makes this read the writer of a piece; none if it is cached or a later read writes it.
     pub(super) async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
-        let (id, key) = (self.request.reading, (pin.digest(), piece));
+        let id = self.request.reading;
+        let key = (pin.digest(), piece);
         while let Some(mut being_stored) = self.claim(pin, piece) {
             being_stored.finished().await;
         }
@@ -280,7 +290,9 @@ impl Transfer {
 
     /// Claims a piece unless a reader has. Returns an earlier copy that has to reach the disk first.
     fn claim(&self, pin: &Pin, piece: u32) -> Option<PieceSubscription> {
-        let (mut state, object, number) = (self.driver.state(), self.request.object, u64::from(piece));
+        let mut state = self.driver.state();
+        let object = self.request.object;
+        let number = u64::from(piece);
         // A stopped read runs on until its next wait, and nothing would release its claim.
         if !state.reads.contains_key(&self.request.reading) || state.inflight.get_mut((object.0, piece)).is_some() {
             return None;
@@ -341,7 +353,8 @@ impl Transfer {
     }
 
     pub(super) fn complete(&self, piece: u32, sum: Sum) {
-        let (mut state, reading) = (self.driver.state(), self.request.reading);
+        let mut state = self.driver.state();
+        let reading = self.request.reading;
         state.reads.entry(reading).and_modify(|read| read.request.pieces.start = piece + 1);
         self.as_writer(&mut state, piece, |entry| {
             entry.claim.inflight().set_sum(sum);

@@ -119,7 +119,8 @@ struct Unrequested(Vec<Range<u64>>);
 impl Unrequested {
     /// Removes and returns those within `wanted`.
     fn take(&mut self, wanted: &Range<u64>) -> Vec<Range<u64>> {
-        let (mut taken, mut left) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut left = Vec::new();
         for range in &self.0 {
             let start = wanted.start.clamp(range.start, range.end);
             let end = wanted.end.clamp(start, range.end);
@@ -139,7 +140,8 @@ pub(super) async fn read_sparse(
     first: Range<u64>,
     memory: OwnedSemaphorePermit,
 ) -> Result<ReadEnd, UpstreamError> {
-    let (piece, backfill) = (read.request.pieces.start, &read.driver.backfill);
+    let piece = read.request.pieces.start;
+    let backfill = &read.driver.backfill;
     let latest = Instant::now() + if read.context.verifies { MAX_BACKFILL_DELAY } else { Duration::ZERO };
     let urgent = backfill.hold_back();
     // With a known size, further callers' ranges are requested without waiting for the first answer.
@@ -150,13 +152,16 @@ pub(super) async fn read_sparse(
             None => return Ok(ReadEnd::RangesIgnored),
         },
     };
-    let (extent, size) = (pin.extent(piece.into()), pin.size());
+    let extent = pin.extent(piece.into());
+    let size = pin.size();
     let Some(inflight) = read.take_over(&pin, piece, &[]).await else { return Ok(ReadEnd::Finished) };
     read.hold(piece, Some(memory));
     let begin = |range, opened, urgent| read_range(read, range, size, opened, urgent);
     let mut unrequested = Unrequested(vec![extent.clone()]);
     let first = unrequested.take(&first).pop().map(|first| begin(first, opened, Some(urgent)));
-    let (mut transfers, mut requests, mut _turn) = (FuturesUnordered::from_iter(first), 1, None);
+    let mut transfers = FuturesUnordered::from_iter(first);
+    let mut requests = 1;
+    let mut _turn = None;
     while !(transfers.is_empty() && unrequested.0.is_empty()) {
         let is_idle = transfers.is_empty();
         tokio::select! {
@@ -192,7 +197,8 @@ async fn read_range(
         None => read.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
     };
     while body.at < range.end {
-        let (at, bytes) = (body.at, read.next(&mut body, range.end).await?);
+        let at = body.at;
+        let bytes = read.next(&mut body, range.end).await?;
         // A slice would hold its connection's whole buffer for seconds.
         read.deliver(read.request.pieces.start, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
     }
@@ -211,7 +217,8 @@ mod tests {
             wishes in proptest::collection::vec((0u64..120, 1u64..40), 0..12),
         ) {
             let extent = 10..100;
-            let (mut unrequested, mut requested) = (Unrequested(vec![extent.clone()]), Vec::new());
+            let mut unrequested = Unrequested(vec![extent.clone()]);
+            let mut requested = Vec::new();
             for wanted in wishes.into_iter().map(|(at, length)| at..at + length).chain([extent.clone()]) {
                 let taken: Vec<u64> = unrequested.take(&wanted).into_iter().flatten().collect();
                 let new: Vec<u64> = wanted.filter(|at| extent.contains(at) && !requested.contains(at)).collect();

@@ -43,7 +43,8 @@ impl Storer {
     }
 
     pub(super) fn keep_arrived(&self, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
-        let (object, number) = (Object(pin.digest()), u64::from(piece));
+        let object = Object(pin.digest());
+        let number = u64::from(piece);
         let claim = state.inflight.remove((object.0, piece)).map(|entry| entry.claim).or_else(|| {
             // A cached copy without attestation is replaced, unless the blob has matched its digest.
             if !pin.proved() {
@@ -63,7 +64,9 @@ impl Storer {
     }
 
     fn write(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
-        let (own, digest, piece) = (self.clone(), pin.digest(), claim.piece() as u32);
+        let own = self.clone();
+        let digest = pin.digest();
+        let piece = claim.piece() as u32;
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }

@@ -49,7 +49,8 @@ impl PeerHandler for Uploader {
     fn requested(&self, from: Peer, request: &[u8]) -> Result<Parts, String> {
         let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
         let own = self.clone();
-        let ((writer, queued), (connection, parts)) = (mpsc::unbounded_channel(), mpsc::channel(BUFFERED));
+        let (writer, queued) = mpsc::unbounded_channel();
+        let (connection, parts) = mpsc::channel(BUFFERED);
         tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "piece request received");
         if !self.driver.scopes.permits(&request.origin, request.object) {
             tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
@@ -155,7 +156,8 @@ impl Uploader {
         mut inflight: Option<PieceSubscription>,
         connection: &Connection,
     ) -> Option<()> {
-        let (digest, extent) = (pin.digest(), pin.extent(piece.into()));
+        let digest = pin.digest();
+        let extent = pin.extent(piece.into());
         let mut at = extent.start + u64::from(offset);
         let length = u32::try_from(extent.end.checked_sub(at)?).ok()?;
         write(connection, Record::Piece { piece, offset, length }.encode()).await?;

@@ -105,7 +105,9 @@ pub(crate) struct Checker {
 impl Checker {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
     pub(super) fn refute(&self, pin: &Pin) {
-        let (own, pin, done) = (self.clone(), pin.clone(), CancellationToken::new());
+        let own = self.clone();
+        let pin = pin.clone();
+        let done = CancellationToken::new();
         match lock(&self.driver.refuting).entry(pin.digest()) {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => _ = entry.insert(done.clone()),
@@ -117,7 +119,8 @@ impl Checker {
                     own.driver.tasks.unless_stopped(being_stored.finished()).await;
                 }
             }
-            let (checker, digest) = (own.clone(), pin.digest());
+            let checker = own.clone();
+            let digest = pin.digest();
             // It fails only when the runtime shuts down.
             drop(own.driver.tasks.spawn_blocking(move || checker.drop_unless_proved(&pin)).await);
             lock(&own.driver.refuting).remove(&digest);
@@ -157,7 +160,8 @@ impl Checker {
 
     pub(super) fn verify_soon(&self, pin: &Pin) {
         if pin.has_check() && pin.wants_proof() {
-            let (own, pin) = (self.clone(), pin.clone());
+            let own = self.clone();
+            let pin = pin.clone();
             self.driver.tasks.spawn_blocking(move || _ = own.verify_now(&pin));
         }
     }
@@ -165,7 +169,9 @@ impl Checker {
     /// Returns false after a mismatch. Blocks.
     pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
-        let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.stated()), pin.size());
+        let object = Object(pin.digest());
+        let digest = format!("sha256:{}", pin.stated());
+        let size = pin.size();
         // An interrupted check is repeated when the blob is next read.
         match pin.prove_until(|| self.driver.tasks.is_stopping()) {
             Verdict::NotNow => {}
@@ -208,7 +214,8 @@ impl Checker {
 
     /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
     pub(crate) async fn is_whole(&self, pin: &Pin) -> bool {
-        let (own, pin) = (self.clone(), pin.clone());
+        let own = self.clone();
+        let pin = pin.clone();
         self.driver
             .tasks
             .blocking(move || own.verify_now(&pin) && pin.stored() == pin.size() && (pin.proved() || !pin.has_check()))

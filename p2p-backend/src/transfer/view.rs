@@ -36,9 +36,11 @@ fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
 pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receiver<Table>) {
     // Since when each member has been ready, by the local clock.
     let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
-    let (mut view, mut before) = (Arc::new(View::default()), Table::default());
+    let mut view = Arc::new(View::default());
+    let mut before = Table::default();
     loop {
-        let (now, members) = (driver.now(), table.borrow_and_update().clone());
+        let now = driver.now();
+        let members = table.borrow_and_update().clone();
         let alone = members.len() == 1;
         let known = members.iter().any(|member| member.standing == Standing::Ready);
         since.retain(|(peer, boot), _| find(&members, peer).is_some_and(|member| member.boot == *boot));

@@ -58,7 +58,8 @@ impl Answer {
 /// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
 pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_>) -> Result<Answer, UpstreamError> {
     if left.is_empty() {
-        let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
+        let by = call.registry.to_owned();
+        let status = StatusCode::RANGE_NOT_SATISFIABLE;
         return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
     }
     let mut headers = HeaderMap::new();
@@ -66,6 +67,7 @@ pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_
     if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
         headers.insert(CONTENT_RANGE, value);
     }
-    let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+    let registry = call.registry.to_owned();
+    let path = call.path.to_owned();
     Ok(Answer { status: StatusCode::PARTIAL_CONTENT, headers, via: Upstream::Registry, registry, path, body })
 }

@@ -66,7 +66,10 @@ async fn listed(source: &Source, place: Place<'_>, credential: &Credential) -> O
 /// Asks with HEAD: the signature in the redirect of a GET would hold for its range only.
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
     let Route::File(place) = Route::of(locator) else { return Err(SourceError::Route) };
-    let (listed, mut commit, mut etag, mut size) = (listed(source, place, credential).await, None, None, None);
+    let listed = listed(source, place, credential).await;
+    let mut commit = None;
+    let mut etag = None;
+    let mut size = None;
     let mut states_hash = false;
     // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
     let note = |response: &reqwest::Response| {
@@ -82,7 +85,8 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     };
     let response =
         source.client.send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note).await?;
-    let (mut document, target) = (describe(&response), location(&response));
+    let mut document = describe(&response);
+    let target = location(&response);
     // A file of a repository may be a web page, but then the hub describes it.
     let is_described = document.header(COMMIT).is_some() || (commit.is_some() && states_hash);
     if !is_described && response.status().is_success() {

@@ -27,7 +27,9 @@ const ORIGIN_ETAG: &str = "origin-etag";
 
 /// The empty project is the list of all projects.
 pub(crate) fn about_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
-    let (own, project, theirs) = (source.clone(), project.to_owned(), credential.clone());
+    let own = source.clone();
+    let project = project.to_owned();
+    let theirs = credential.clone();
     Question::new(format!("page {project} {format:?}"), credential, move |before| async move {
         let url = own.url(format!("{project}/").trim_start_matches('/'), None);
         let request = Outgoing::new(Method::GET, url).with(ACCEPT, Some(format.accept()));
@@ -42,7 +44,8 @@ pub(crate) fn about_page(source: &Arc<Source>, project: &str, format: Format, cr
                 return Err(own.client.invalid(format!("answers a request for a page with {status}")).into());
             }
         }
-        let (sent, body) = (Format::of(document.header(CONTENT_TYPE.as_str())), document.body.clone());
+        let sent = Format::of(document.header(CONTENT_TYPE.as_str()));
+        let body = document.body.clone();
         let rewrite = move || page::rewrite(&body, sent, &received.url, &project);
         let page = tokio::task::spawn_blocking(rewrite).await.unwrap_or_else(|error| Err(error.to_string()));
         let page = page.map_err(|reason| own.client.invalid(reason))?;

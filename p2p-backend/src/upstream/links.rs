@@ -65,7 +65,9 @@ impl Links {
             let client = client(&name, &mirror.url, options)?;
             mirrors.push(Link::new(name, client, mirror.trusted, false).into());
         }
-        let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut registries = BTreeMap::new();
+        let mut schemes = BTreeMap::new();
+        let mut places = BTreeMap::new();
         let mut unlisted = None;
         for registry in &settings.registries {
             let name = registry.name.clone();
@@ -135,7 +137,8 @@ impl Links {
 
     /// Returns the client of the configured registry that has the host and port of `url` as its name or address.
     pub(crate) fn client_at(&self, url: &url::Url) -> Option<&Http> {
-        let (host, port) = (url.host_str()?, url.port_or_known_default()?);
+        let host = url.host_str()?;
+        let port = url.port_or_known_default()?;
         let names = [authority(url), format!("{host}:{port}")].map(|name| canonical(&name));
         let mut names = names.iter().chain(self.places.get(&(host.to_owned(), port)));
         names.find_map(|name| Some(self.registries.get(name)?.client.http()))

@@ -162,7 +162,8 @@ impl Source {
     /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it opens is public.
     pub(crate) fn caller(&self, credential: &Credential) -> Caller {
         let Credential { authorization, query, is_lent, .. } = credential;
-        let (header, query) = (authorization.as_ref().map(HeaderValue::as_bytes), query.as_deref().map(str::as_bytes));
+        let header = authorization.as_ref().map(HeaderValue::as_bytes);
+        let query = query.as_deref().map(str::as_bytes);
         // A header has no line break.
         let parts = [header.unwrap_or_default(), query.unwrap_or_default(), &[u8::from(*is_lent)]];
         (header.is_some() || query.is_some() || *is_lent).then(|| self.shared.keys.caller(&parts.join(&b'\n')))
@@ -201,7 +202,9 @@ impl Source {
 
     /// Returns the question about the file at a locator, whose answer also notes where the file is read.
     pub(crate) fn about_file(self: &Arc<Self>, locator: &str, credential: &Credential) -> Question {
-        let (own, asked, theirs) = (self.clone(), locator.to_owned(), credential.clone());
+        let own = self.clone();
+        let asked = locator.to_owned();
+        let theirs = credential.clone();
         Question::new(file_name(locator), credential, move |_| async move {
             let Resolved { mut document, url, permanent } = own.resolve(&asked, &theirs).await?;
             document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
@@ -213,7 +216,8 @@ impl Source {
                 own.set_target(own.key(&file_name(locator), &theirs), target.clone());
             }
             if let Some(locator) = permanent {
-                let (key, mut copy) = (own.key(&file_name(&locator), &theirs), document.clone());
+                let key = own.key(&file_name(&locator), &theirs);
+                let mut copy = document.clone();
                 copy.head.is_immutable = true;
                 own.keep(key, &theirs, copy, own.shared.documents.get(key).await.as_ref()).await;
             }
@@ -336,7 +340,8 @@ impl Source {
         let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
         let is_silent = lock(&self.flights.silent_until).is_some_and(|until| Instant::now() < until);
         let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
-        let (before, mut question) = (own.clone(), Some(question));
+        let before = own.clone();
+        let mut question = Some(question);
         let flight = question.take_if(|_| asks_at_once).map(|question| self.flight(key, question, before.clone()));
         if let Some(flight) = flight.clone().filter(|_| !is_silent) {
             match tokio::time::timeout(self.timeouts.headers, flight).await {
@@ -393,7 +398,8 @@ impl Source {
         }
         flights.retain(|_, flight| flight.upgrade().is_some());
         let asked = question.name.clone();
-        let (own, Question { name, credential, ask, .. }) = (self.clone(), question);
+        let own = self.clone();
+        let Question { name, credential, ask, .. } = question;
         let flight = async move {
             let outcome = match ask(before.clone()).await {
                 Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),

@@ -254,7 +254,8 @@ impl Spool {
             return Err(UpstreamError::Invalid { by: by.to_owned(), reason });
         }
         self.touch();
-        let (whole, length) = (self.clone(), (got.min(within.end) - within.start).min(PART));
+        let whole = self.clone();
+        let length = (got.min(within.end) - within.start).min(PART);
         let reading = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
             whole.file().ok_or(io::ErrorKind::StorageFull)?.file.read_exact_at(&mut bytes, within.start)?;
@@ -312,7 +313,8 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0, "the file has no name");
         assert!(whole.push(&Bytes::from_static(b"hello")));
         assert_eq!(whole.next(1..100, "r").await.unwrap().unwrap(), "ello");
-        let (reader, rest) = (whole.clone(), whole.clone());
+        let reader = whole.clone();
+        let rest = whole.clone();
         let reading = tokio::spawn(async move { reader.next(5..100, "r").await.unwrap() });
         let sized = tokio::spawn(async move { rest.size("r").await.unwrap() });
         assert!(whole.push(&Bytes::from_static(b" you")));
@@ -341,7 +343,8 @@ mod tests {
     fn spool_serves_only_authorized_callers() {
         let dir = tempfile::tempdir().unwrap();
         let whole = open(dir.path()).begin("a", None, None).unwrap().0;
-        let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
+        let one = HeaderValue::from_static("Bearer one");
+        let other = HeaderValue::from_static("Bearer other");
         whole.authorize("/a", Some(&one));
         assert!(
             whole.is_authorized("/a", Some(&one))

@@ -70,7 +70,8 @@ fn ready(cursor: Cursor) -> oneshot::Receiver<Cursor> {
 
 impl Tail {
     fn split(&mut self, range: &Range<u64>, is_first: bool) -> Part {
-        let ((later, cursor), left) = (oneshot::channel(), range.start..range.end.min(self.size));
+        let (later, cursor) = oneshot::channel();
+        let left = range.start..range.end.min(self.size);
         self.from = left.end;
         let earlier = std::mem::replace(&mut self.cursor, cursor);
         Part { size: self.size, left, is_first, earlier, cursor: None, later: Some(later) }

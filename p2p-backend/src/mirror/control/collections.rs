@@ -118,7 +118,8 @@ async fn status(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
 }
 
 async fn image(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let (Named { url }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Pods));
+    let Named { url } = parse(&body)?;
+    let mut caller = Caller::new(&headers, Listener::Pods);
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
     lines(|progress| async move { own.models.name_image(&url, &listing, &caller, &progress).await })
 }
@@ -146,13 +147,16 @@ async fn finish_put(State(own): Own, Path(id): Path<String>) -> Reply {
 }
 
 async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let (Pin { url, expires }, mut caller) = (parse(&body)?, Caller::new(&headers, Listener::Node));
+    let Pin { url, expires } = parse(&body)?;
+    let mut caller = Caller::new(&headers, Listener::Node);
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
     lines(|progress| async move { own.pins.pin(&url, &listing, expires, &caller, &progress).await })
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let (asked, caller, report) = (parse(&body)?, Caller::new(&headers, Listener::Node), Shown::default());
+    let asked = parse(&body)?;
+    let caller = Caller::new(&headers, Listener::Node);
+    let report = Shown::default();
     let shown = report.clone();
     follow(async move { own.preheater.preheat(&asked, caller, &report).await }, move || {
         Line::Update(lock(&shown).clone())

@@ -20,8 +20,10 @@ use crate::upstream::source::Source;
 use crate::upstream::source::client::Outgoing;
 use crate::upstream::source::question::{Outcome, Question};
 
-/// Pages are joined, because llama.cpp reads only the first, until there are so many entries or pages.
-const JOINED: (usize, usize) = (10_000, 50);
+/// Pages are joined, because llama.cpp reads only the first, until there are so many entries.
+const JOINED_ENTRIES: usize = 10_000;
+/// Or so many pages.
+const JOINED_PAGES: usize = 50;
 /// Entries in one page of the hub.
 const PAGE: usize = 1000;
 const SHALLOW: &str = "recursive=false&expand=false";
@@ -42,7 +44,9 @@ fn about_request(
     is_commit: bool,
     credential: &Credential,
 ) -> Question {
-    let (own, url, theirs) = (source.clone(), source.url(&request.path, request.query.as_deref()), credential.clone());
+    let own = source.clone();
+    let url = source.url(&request.path, request.query.as_deref());
+    let theirs = credential.clone();
     Question::new(name, credential, move |_| async move {
         let mut document = own.client.receive(Outgoing::new(Method::GET, url), &theirs).await?.document;
         if document.status().is_success() {
@@ -106,13 +110,16 @@ fn tree_query(query: Option<&str>) -> &str {
 }
 
 pub(super) fn about_tree(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
-    let (own, path, theirs, is_commit) =
-        (source.clone(), place.api("tree"), credential.clone(), is_commit(place.revision));
+    let own = source.clone();
+    let path = place.api("tree");
+    let theirs = credential.clone();
+    let is_commit = is_commit(place.revision);
     // Expanded pages are short and slow.
-    let pages = if query.to_ascii_lowercase().contains("expand=true") { 1 } else { JOINED.1 };
+    let pages = if query.to_ascii_lowercase().contains("expand=true") { 1 } else { JOINED_PAGES };
     let mut next = Some(query.to_owned());
     Question::new(name(&path, Some(query)), credential, move |_| async move {
-        let (mut tree, mut document) = (Tree::default(), Document::default());
+        let mut tree = Tree::default();
+        let mut document = Document::default();
         for _ in 0..pages {
             let page = own.client.receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs).await?;
             (document, next) = (page.document, tree::next_query(&page.headers));
@@ -121,7 +128,7 @@ pub(super) fn about_tree(source: &Arc<Source>, place: Place<'_>, query: &str, cr
                 return Ok(document);
             }
             tree.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
-            if next.is_none() || tree.entries >= JOINED.0 || tree.bytes() >= MAX_BODY / 4 {
+            if next.is_none() || tree.entries >= JOINED_ENTRIES || tree.bytes() >= MAX_BODY / 4 {
                 break;
             }
         }

@@ -60,7 +60,8 @@ async fn serve(
     let document =
         successful(ask(source, request, |credential| source.about_file(&asked, credential), of_commit).await?)?;
     let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
-    let (locator, size) = (permanent(place, &document).unwrap_or(asked), document.head.size);
+    let locator = permanent(place, &document).unwrap_or(asked);
+    let size = document.head.size;
     // Clients send their GET there, so that they get this file also if the branch moves after HEAD.
     let pinned = request
         .base

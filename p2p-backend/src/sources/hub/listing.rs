@@ -32,10 +32,13 @@ pub(in crate::sources) async fn list(
     let request = Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
     let answer = successful(revision_of(source, &request, place).await?)?;
     let commit = answer.header(COMMIT).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
-    let (root, mut next, mut rows) = (place.root_at(commit), Some(WHOLE.to_owned()), Vec::new());
+    let root = place.root_at(commit);
+    let mut next = Some(WHOLE.to_owned());
+    let mut rows = Vec::new();
     while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
         let question = |credential: &Credential| about_tree(source, root, &query, credential);
-        let (page, before) = (successful(ask(source, &request, question, || async { None }).await?)?, rows.len());
+        let page = successful(ask(source, &request, question, || async { None }).await?)?;
+        let before = rows.len();
         rows.extend(String::from_utf8_lossy(&page.table).lines().map(str::to_owned));
         next = page.header(tree::NEXT).map(str::to_owned);
         if next.is_some() && rows.len() == before {

@@ -87,7 +87,9 @@ pub(super) fn next_query(headers: &HeaderMap) -> Option<String> {
 
 /// Returns the listing of a directory from the whole tree; none if there is no such directory.
 pub(super) fn listing(tree: &Document, directory: &str, is_recursive: bool) -> Option<Vec<u8>> {
-    let (mut listed, mut directories, mut implied) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut listed = Vec::new();
+    let mut directories = BTreeSet::new();
+    let mut implied = BTreeSet::new();
     let prefix = if directory.is_empty() { String::new() } else { format!("{}/", path::decode(directory)) };
     for entry in serde_json::from_slice::<Vec<Value>>(&tree.body).ok()? {
         let Some(below) = entry["path"].as_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
@@ -112,7 +114,8 @@ mod tests {
     use super::*;
 
     fn joined(pages: &[Value]) -> Document {
-        let (mut tree, mut document) = (Tree::default(), Document::default());
+        let mut tree = Tree::default();
+        let mut document = Document::default();
         pages.iter().for_each(|page| tree.add(page.to_string().as_bytes()).unwrap());
         tree.write_into(&mut document);
         document
@@ -121,7 +124,8 @@ mod tests {
     #[test]
     fn pages_are_joined_without_xet() {
         let lfs = json!({ "type": "file", "path": "a b/w", "oid": "1", "size": 9, "lfs": { "oid": "2", "size": 9 } });
-        let (git, mut with_xet) = (json!({ "type": "file", "path": "c", "oid": "3", "size": 1 }), lfs.clone());
+        let git = json!({ "type": "file", "path": "c", "oid": "3", "size": 1 });
+        let mut with_xet = lfs.clone();
         with_xet["xetHash"] = "4".into();
         let tree = joined(&[json!([with_xet]), json!([]), json!([git])]);
         assert_eq!(serde_json::from_slice::<Value>(&tree.body).unwrap(), json!([lfs, git]));

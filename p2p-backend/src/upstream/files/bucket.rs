@@ -11,7 +11,8 @@ use crate::upstream::source::question::{SourceError, successful};
 
 /// Returns the path of a bucket on the source's host, if the source's URL looks like that of the bucket.
 fn bucket_root(client: &SourceClient, bucket: &str) -> Option<String> {
-    let (url, in_path) = (&client.url, format!("/{}/", path::encode(bucket.as_bytes())));
+    let url = &client.url;
+    let in_path = format!("/{}/", path::encode(bucket.as_bytes()));
     if url.host_str()?.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.')) {
         return Some("/".into());
     }
@@ -32,7 +33,9 @@ pub(crate) async fn keys(
     prefix: &str,
     credential: &Credential,
 ) -> Result<Vec<String>, SourceError> {
-    let (mut url, mut keys, mut token) = (client.url.clone(), Vec::new(), String::new());
+    let mut url = client.url.clone();
+    let mut keys = Vec::new();
+    let mut token = String::new();
     url.set_path(&bucket_root(client, bucket).ok_or(SourceError::Route)?);
     loop {
         url.set_query(Some(&format!(
@@ -40,7 +43,8 @@ pub(crate) async fn keys(
             path::encode(prefix.as_bytes())
         )));
         let page = client.receive(Outgoing::new(Method::GET, url.clone()), credential).await?.document;
-        let (page, before) = (successful(page)?.body, keys.len());
+        let page = successful(page)?.body;
+        let before = keys.len();
         let page = String::from_utf8_lossy(&page);
         if !page.contains("<ListBucketResult") {
             return Err(client.invalid("does not answer as an S3 bucket; name one file").into());

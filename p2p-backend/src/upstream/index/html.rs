@@ -50,7 +50,8 @@ pub(super) fn tags(page: &[u8]) -> impl Iterator<Item = Tag<'_>> {
             }
         };
         at = until(at, &ends_name);
-        let (name, mut attributes) = (&page[start + 1..at], Vec::new());
+        let name = &page[start + 1..at];
+        let mut attributes = Vec::new();
         loop {
             at = until(at, &|byte| byte == b'>' || !ends_name(byte));
             if *page.get(at)? == b'>' {

@@ -192,10 +192,8 @@ mod tests {
 
     #[test]
     fn html_links_in_any_spelling_are_found() {
-        let (link, row) = (
-            "\"../../files/i.example/whl/a-1%2Bcpu.whl",
-            "i.example/whl/a-1%2Bcpu.whl\thttps://i.example/whl/a-1%2Bcpu.whl",
-        );
+        let link = "\"../../files/i.example/whl/a-1%2Bcpu.whl";
+        let row = "i.example/whl/a-1%2Bcpu.whl\thttps://i.example/whl/a-1%2Bcpu.whl";
         for (page, expected, table) in [
             ("<a href=/whl/a-1%2Bcpu.whl>x", format!("<a href={link}\">x"), format!("{row}\t\t\n")),
             (

@@ -41,8 +41,10 @@ pub(crate) const KEPT_HEADERS: [&str; 12] = [
 pub(crate) const FOLLOWED: &str = "x-shoal-followed";
 const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BODY: usize = 4096;
-/// So many documents beyond so many bytes are received at once.
-const LARGE: (usize, usize) = (4, 2 << 20);
+/// Large documents that are received at once.
+const MAX_LARGE: usize = 4;
+/// Bytes beyond which a document is large.
+const LARGE: usize = 2 << 20;
 
 /// Marks a caller's S3 key in place of `Basic`: it signs requests, and is not sent.
 pub(crate) const S3_SCHEME: &str = "Shoal-S3 ";
@@ -150,7 +152,9 @@ impl SourceClient {
         received: Counter,
     ) -> Result<Self, PrepareError> {
         let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
-        let (name, account, large) = (config.name.clone(), Account::of(config)?, Arc::new(Semaphore::new(LARGE.0)));
+        let name = config.name.clone();
+        let account = Account::of(config)?;
+        let large = Arc::new(Semaphore::new(MAX_LARGE));
         let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone()).unwrap_or_else(|| region_of(&url));
         Ok(Self { name, url, client, received, account, lends_to_pods, region, large })
     }
@@ -184,7 +188,8 @@ impl SourceClient {
         credential: &Credential,
         mut suffices: impl FnMut(&Response) -> bool,
     ) -> Result<Response, UpstreamError> {
-        let (http, mut redirect) = (self.client.http(), None);
+        let http = self.client.http();
+        let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
             let hop = Box::pin(http.send_for(
                 Some(&self.url),
@@ -247,7 +252,9 @@ impl SourceClient {
     pub(crate) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
         let response =
             self.send(request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))), credential).await?;
-        let (mut document, headers, url) = (describe(&response), response.headers().clone(), response.url().clone());
+        let mut document = describe(&response);
+        let headers = response.headers().clone();
+        let url = response.url().clone();
         let too_long = || {
             self.invalid(format!(
                 "its answer exceeds the limit of {} MiB for a document; ask the source itself",
@@ -259,7 +266,9 @@ impl SourceClient {
         }
         let is_packed =
             headers.get(CONTENT_ENCODING).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
-        let (mut body, mut all, mut turn) = (self.client.http().body(response), Vec::new(), None);
+        let mut body = self.client.http().body(response);
+        let mut all = Vec::new();
+        let mut turn = None;
         while let Some(bytes) = body.next().await.map_err(|error| UpstreamError::of(&self.label(), error.into()))? {
             self.received.inc_by(bytes.len() as u64);
             all.extend_from_slice(&bytes);
@@ -267,12 +276,13 @@ impl SourceClient {
                 return Err(too_long());
             }
             // Pages shrink to a sixth.
-            if turn.is_none() && all.len() > LARGE.1 / if is_packed { 6 } else { 1 } {
+            if turn.is_none() && all.len() > LARGE / if is_packed { 6 } else { 1 } {
                 turn = self.large.clone().acquire_owned().await.ok();
             }
         }
         if is_packed && !all.is_empty() {
-            let (packed, limit) = (std::mem::take(&mut all), MAX_BODY as u64 + 1);
+            let packed = std::mem::take(&mut all);
+            let limit = MAX_BODY as u64 + 1;
             let unpacked = flate2::read::MultiGzDecoder::new(&packed[..]).take(limit).read_to_end(&mut all);
             if unpacked.map_err(|error| self.invalid(format!("its gzip encoding is broken: {error}")))? > MAX_BODY {
                 return Err(too_long());
@@ -290,7 +300,8 @@ impl SourceClient {
         // A signature is for GET, the caller's as well as that of a redirect.
         if credential.query.is_none() {
             let response = self.send(Outgoing::new(Method::HEAD, url.clone()), credential).await?;
-            let (status, size) = (response.status(), length(response.headers()).filter(|length| *length > 0));
+            let status = response.status();
+            let size = length(response.headers()).filter(|length| *length > 0);
             if !(matches!(status.as_u16(), 400 | 403 | 405 | 406 | 501) || (status.is_success() && size.is_none())) {
                 return Ok(describe_file(&response, size));
             }
