@@ -1,8 +1,7 @@
 //! The mirror daemon `nydus-p2p` as a library, and everything of [`nydus_registry`] under its released paths.
 //!
-//! `mirror` starts and stops the components. The front ends turn a request into an object and its `origin`: `proxy` for registries, and
-//! `sources` for hubs, indexes and file servers; `serve` is what they share, and `collections` makes directories and images of their files. Below them `cache` holds the pieces, `transfer` fetches
-//! them as the scheduler decides, and `cluster` connects the nodes. `status` shows all of that to the operator.
+//! The modules are layers, which ARCHITECTURE.md describes. The front ends `proxy` and `sources` turn a request into an object and its
+//! `origin`. `transfer` moves its pieces as the scheduler decides, between `upstream`, `cluster` and `cache`. `mirror` starts and stops it all.
 #![deny(unsafe_code)]
 
 #[cfg(feature = "mirror")]
@@ -60,4 +59,5 @@ mod upstream;
 
 #[cfg(feature = "swarm")]
 pub use compat::*;
+// A private module with one of these names, such as `config` or `metrics`, would hide the public one.
 pub use nydus_registry::*;

@@ -13,8 +13,8 @@ use sync::Mutex;
 use sync::atomic::{AtomicUsize, Ordering};
 
 use inflight::{End, FetchGroup, Step};
-use pieces::{Claim, PIECE, PieceLookup, PieceSource, Sum, Table};
 use origin::error::UpstreamError;
+use pieces::{Claim, PIECE, PieceLookup, PieceSource, Sum, Table};
 
 #[path = "../src/cache/inflight.rs"]
 #[expect(dead_code, reason = "what the table does not need is not tried here")]

@@ -1,6 +1,7 @@
 //! Test support for all crates of the workspace.
 
 pub mod disk;
+pub mod layers;
 pub mod needs;
 pub mod sources;
 pub mod stores;

@@ -1,6 +1,6 @@
 //! Keeps log filters working that name the modules of earlier releases.
 
-/// Released paths below `nydus_backend`, and where their log lines come from today.
+/// Released paths below `nydus_backend`, and where their log lines come from in release 0.1.1.
 const MOVED: &[(&str, &[&str])] = &[
     ("node", &["cluster"]),
     ("node::remembered", &["cluster::peer_cache"]),
@@ -21,6 +21,24 @@ const MOVED: &[(&str, &[&str])] = &[
     ("mirror::driver::vouches", &["cache::attestations"]),
 ];
 
+/// The same for release 0.1.1. It applies to the results of [`MOVED`] too.
+const LAYERED: &[(&str, &str)] = &[
+    ("collections::indexes", "plain::indexes"),
+    ("collections::preheat", "preheat"),
+    ("collections::registry", "models::registry"),
+    ("collections::replicas", "puts::replicas"),
+    ("collections::sums", "models"),
+    ("collections::upkeep", "pins"),
+    ("collections::upkeep", "collections::ledger"),
+    ("collections::upkeep", "mirror::features"),
+    ("sources::files::s3", "upstream::source::s3"),
+    ("sources::relay", "sources::endpoint"),
+    ("transfer::documents", "peers"),
+    ("transfer::storing", "transfer::verification"),
+    ("transfer::upkeep", "mirror::upkeep"),
+    ("transfer::upstream", "upstream"),
+];
+
 /// Puts directives for today's modules before `filter`, whose own therefore win. Doing it twice changes nothing.
 pub(crate) fn with_moved_targets(filter: &str) -> String {
     let mut added = Vec::new();
@@ -37,8 +55,30 @@ pub(crate) fn with_moved_targets(filter: &str) -> String {
         }
         added.extend(targets.into_iter().map(|target| format!("{target}{rest},")));
     }
+    let layered = with_layered_targets(&(added.concat() + filter));
+    added.extend(layered);
     added.retain(|directive| !filter.contains(directive));
     added.concat() + filter
+}
+
+/// Returns directives for the lines that have left a module which `filter` names.
+fn with_layered_targets(filter: &str) -> Vec<String> {
+    let directives = filter.split(',').filter_map(|directive| directive.trim().strip_prefix("nydus_backend::"));
+    let mut directives: Vec<_> =
+        directives.map(|text| text.split_at(text.find(['=', '[']).unwrap_or(text.len()))).collect();
+    // Of two directives for one target the later wins, and that must be the more specific one.
+    directives.sort_by_key(|(module, _)| module.len());
+    let mut added = Vec::new();
+    for (module, rest) in directives {
+        for (old, new) in LAYERED {
+            if let Some(below) = module.strip_prefix(old) {
+                added.push(format!("nydus_backend::{new}{below}{rest},"));
+            } else if old.starts_with(module) && !new.starts_with(module) {
+                added.push(format!("nydus_backend::{new}{rest},"));
+            }
+        }
+    }
+    added
 }
 
 #[cfg(test)]
@@ -53,7 +93,13 @@ mod tests {
             ("nydus_backend::registry::token=trace", "nydus_registry::registry::token=trace,"),
             ("nydus_backend::node::gossip=off", "nydus_backend::cluster::gossip=off,"),
             ("nydus_backend::mirror::driver::asking=trace", "nydus_backend::transfer::peer_requests=trace,"),
-            ("nydus_backend::mirror", "nydus_backend::cache,nydus_backend::proxy,nydus_backend::transfer,"),
+            (
+                "nydus_backend::mirror",
+                "nydus_backend::cache,nydus_backend::proxy,nydus_backend::transfer,\
+                 nydus_backend::peers,nydus_backend::mirror::upkeep,nydus_backend::upstream,",
+            ),
+            ("nydus_backend::transfer::upstream::link=off", "nydus_backend::upstream::link=off,"),
+            ("nydus_backend::sources=debug", "nydus_backend::upstream::source::s3=debug,"),
         ] {
             assert_eq!(with_moved_targets(&with_moved_targets(filter)), format!("{added}{filter}"));
         }

@@ -3,6 +3,7 @@
 mod abandoned;
 mod auth;
 mod disk;
+mod layers;
 mod limits;
 mod origin;
 mod priority;

@@ -191,9 +191,9 @@ fn archive(bootstrap: &[u8]) -> Vec<u8> {
 mod tests {
     use nydus_scheduler::Object;
 
-    use super::super::address::Address;
-    use super::super::listing::Shape;
     use super::*;
+    use crate::collections::address::Address;
+    use crate::collections::listing::Shape;
     use crate::origin::Origin;
 
     /// Users have pinned such digests. If this fails, a writer has changed the image.

@@ -48,7 +48,8 @@ pub(in crate::sources) async fn list(
     let mut files = Vec::new();
     for row in &rows {
         let [name, hash, size] = row.splitn(3, '\t').collect::<Vec<_>>()[..] else { continue };
-        let (path, locator) = (path::decode(name), Place { path: name, ..root }.locator());
+        let path = path::decode(name);
+        let locator = Place { path: name, ..root }.locator();
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.

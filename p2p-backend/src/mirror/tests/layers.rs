@@ -1,0 +1,32 @@
+//! Keeps the layers of the mirror in order.
+
+use std::path::Path;
+
+use nydus_test_support::layers::{assert_imports, modules};
+
+/// The lowest first. The modules of one layer do not import each other.
+const LAYERS: &[&[&str]] = &[
+    &["counters", "origin", "quantity", "tasks"],
+    &["cluster"],
+    &["cache", "compat"],
+    &["peers", "settings"],
+    &["documents", "scope"],
+    &["names", "upstream"],
+    &["transfer"],
+    &["serve", "services"],
+    &["proxy", "sources"],
+    &["collections", "status"],
+    &["models", "plain", "preheat", "puts"],
+    &["pins"],
+    &["mirror"],
+];
+
+#[test]
+fn layers_import_only_lower_ones() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for module in modules(&src).iter().filter(|module| !["lib", "main"].contains(&module.as_str())) {
+        let layer = LAYERS.iter().position(|layer| layer.contains(&module.as_str()));
+        let layer = layer.unwrap_or_else(|| panic!("`{module}` is in no layer"));
+        assert_imports(&src, module, &LAYERS[..layer].concat());
+    }
+}
