@@ -2,15 +2,13 @@
 //!
 //! This is the daemon's life cycle. Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors.
 
-pub mod config;
 mod control;
-mod dragonfly;
+mod features;
 mod front;
 mod health;
 mod heap;
 mod listeners;
-mod log_filter;
-pub(crate) mod metrics;
+mod upkeep;
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -29,31 +27,48 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Bound, NodeError};
-
-pub use crate::cache::store::StoreError;
-pub use crate::transfer::upstream::PrepareError;
-pub use config::{Config, ConfigError, ExtraConfig, Further};
-pub use dragonfly::from_dragonfly;
-
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
-use crate::collections::{self, Collections};
-use crate::origin::Origin;
-use crate::proxy::Proxy;
+use crate::cluster::{Bound, NodeError};
+use crate::counters::Metrics;
+use crate::origin::Listener;
+use crate::preheat::order::Order;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
-use crate::sources::{Account, Listener, Sources};
-use crate::status::{self, Status};
+use crate::services::Services;
+use crate::settings::warnings::warnings;
+use crate::settings::{Settings, TimeLimits, dragonfly};
+use crate::sources::Sources;
+use crate::status::overview::Overview;
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
-use crate::transfer::rate_limit::Limits;
-use crate::transfer::upstream::Upstreams;
+use crate::upstream::links::Links;
+use crate::upstream::source::client::Account;
+use crate::{collections, status};
 use control::Control;
+use features::Features;
 use front::{Front, Password};
 use health::Health;
-use metrics::Metrics;
+use upkeep::Upkeep;
+
+pub use crate::cache::store::StoreError;
+pub use crate::settings::PrepareError;
+pub use crate::settings::dragonfly::from_dragonfly;
+pub use config::{Config, ConfigError, ExtraConfig, Further};
+
+/// The configuration of `nydus-p2p`: one TOML file, then flags.
+pub mod config {
+    pub use crate::quantity::parse_size;
+    pub use crate::settings::{
+        Account, AuthTtl, Config, ConfigError, DEFAULT_PATH, ExtraConfig, Mirror, Registry, Timeouts, canonical,
+    };
+
+    #[deprecated = "renamed to `AuthTtl`"]
+    pub use crate::settings::AuthTtl as Lasting;
+    #[deprecated = "renamed to `ExtraConfig`"]
+    pub use crate::settings::ExtraConfig as Further;
+}
 
 /// How often the authorization cache is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +109,7 @@ pub enum MirrorError {
 #[derive(Debug)]
 pub struct Mirror {
     front: Arc<Front>,
-    status: Arc<Status>,
+    features: Arc<Features>,
     shows_private_names: bool,
     warnings: Vec<String>,
     health: Health,
@@ -102,8 +117,7 @@ pub struct Mirror {
     pod_listener: Option<TcpListener>,
     /// Those of `listeners`, then that of `pod_listener`.
     servers: [HttpServer; 4],
-    driver: Arc<Driver>,
-    keys: AuthKeys,
+    services: Services,
     drain: Duration,
     stall: Duration,
     auth_file: AuthCacheFile,
@@ -119,11 +133,12 @@ impl Mirror {
 
     /// Like [`Mirror::check`], with the settings that [`Config`] does not hold.
     pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
-        Upstreams::new(config, extra, String::new(), Arc::new(Metrics::new()), None)?;
-        extra.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
-        Password::read(&extra.proxy)?;
-        if let Some(section) = &config.swarm {
-            Bound::check(section, &config.data_dir)?;
+        let settings = Settings::new(config.clone(), extra.clone());
+        Links::new(&settings, String::new(), &Metrics::new())?;
+        settings.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
+        Password::read(&settings.proxy)?;
+        if let Some(section) = &settings.swarm {
+            Bound::check(section, &settings.data_dir)?;
         }
         Ok(())
     }
@@ -135,84 +150,79 @@ impl Mirror {
 
     /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
     pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
+        let settings = Settings::new(config, extra);
         let metrics = Arc::new(Metrics::new());
-        let limits = space::Limits { quota: Some(config.quota), ..extra.limits };
-        let (dir, for_store) = (config.data_dir.clone(), metrics.clone());
+        let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
+        let dir = settings.data_dir.clone();
+        let for_store = metrics.clone();
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
-        let store =
-            store.map_err(|join| StoreError::Io { path: config.data_dir.clone(), source: std::io::Error::other(join) });
+        let store = store
+            .map_err(|join| StoreError::Io { path: settings.data_dir.clone(), source: std::io::Error::other(join) });
         let store = store??;
         let (mut secret, mut id) = ([0; 32], [0; 8]);
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
-        let id = hex::encode(id) + if config.swarm.is_some() { CLUSTER_HOP } else { "" };
-        let upstreams = Upstreams::new(&config, &extra, id.clone(), metrics.clone(), Some(store.clone()))?;
-        let swarm = match config.swarm.clone() {
-            Some(section) => Some(Bound::bind(section, &config.data_dir).await?),
+        let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
+        let links = Links::new(&settings, id.clone(), &metrics)?;
+        let swarm = match settings.swarm.clone() {
+            Some(section) => Some(Bound::bind(section, &settings.data_dir).await?),
             None => None,
         };
-        let control = Control::bind(&config.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
-        let section = config.swarm.clone().unwrap_or_default();
-        let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
-        let registries = config.registries.iter().map(|registry| registry.name.clone());
-        let sources =
-            extra.sources.iter().map(|source| &*source.name).chain([collections::PUT_SOURCE]).map(Origin::upstream_of);
-        let settings = nydus_scheduler::Config {
-            grant: config.rights.grant,
-            public: config.rights.public,
-            grace: config.rights.grace,
-            lent: lent.map(|registry| registry.name.clone()).collect(),
-            mirrors: config.mirrors.iter().map(|mirror| mirror.trusted).collect(),
-            ..section.decisions(registries.chain(sources).collect())
-        };
+        let control = Control::bind(&settings.data_dir, swarm.is_some()).map_err(MirrorError::Control)?;
+
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
-        let driver = Driver::new(identity, settings, store, upstreams, metrics, Limits::new(&section));
+
         let parser = RequestParser {
-            registries: config.registries.iter().map(|registry| registry.name.clone()).collect(),
-            default_registry: Some(config.default_registry.clone()).filter(|name| !name.is_empty()),
+            registries: settings.registries.iter().map(|registry| registry.name.clone()).collect(),
+            default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
             id,
         };
-        let auth_file = AuthCacheFile::new(&config.data_dir);
-        let (kept, loading) = (auth_file.clone(), driver.clone());
-        let load = move || {
-            loading.documents.load();
-            kept.read(SystemTime::now())
-        };
-        let kept = tokio::task::spawn_blocking(load).await.unwrap_or_default();
-        driver.load_names().await;
-        if let Some((secret, _)) = kept {
-            migrate(&driver, auth_file.clone(), secret).await;
+        let auth_file = AuthCacheFile::new(&settings.data_dir);
+        let saved = auth_file.clone();
+        let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now())).await.unwrap_or_default();
+        let has_run_before = saved.is_some();
+        let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
+        let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
+        if has_run_before {
+            migrate(&services, auth_file.clone(), secret).await;
         }
-        let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
-        let keys = AuthKeys(secret);
-        driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
-        let server = Proxy::new(parser, driver.clone(), keys, &config.timeouts, config.prefetch);
-        let sources = Sources::new(&config, &extra.sources, &driver, keys)?;
-        let pod_listener = match extra.pod_listen {
+        services.driver.auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
+        let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
         };
         let listeners = [
-            listen("listen", config.listen).await?,
-            listen("health_listen", config.health_listen).await?,
-            listen("metrics_listen", config.metrics_listen).await?,
+            listen("listen", settings.listen).await?,
+            listen("health_listen", settings.health_listen).await?,
+            listen("metrics_listen", settings.metrics_listen).await?,
         ];
-        let health =
-            Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
-        let collections = Collections::new(&config, &extra, health.listen, keys, &server, &sources).await;
-        let config::Timeouts { drain, stall, .. } = config.timeouts;
-        let (rules, password) = (extra.proxy.rules.clone(), Password::read(&extra.proxy)?);
+        let health = Health {
+            listen: listeners[0].local_addr().unwrap_or(settings.listen),
+            data_dir: settings.data_dir.clone(),
+        };
+        let features = Features::open(&services, &settings, parser, health.listen).await;
+        let TimeLimits { drain, stall, .. } = settings.timeouts;
+        let rules = settings.proxy.rules.clone();
+        let password = Password::read(&settings.proxy)?;
         Ok(Self {
-            status: Status::new(&server),
-            front: Arc::new(Front { proxy: server, sources, collections, rules, password }),
-            shows_private_names: extra.show_private_names,
-            warnings: config::warnings::warnings(&config, &extra),
+            features: features.clone(),
+            front: Arc::new(Front {
+                proxy: features.proxy.clone(),
+                sources: Sources::new(&services, &features.catalog),
+                catalog: features.catalog.clone(),
+                metrics: services.metrics.clone(),
+                models: features.registry.clone(),
+                logins: features.logins.clone(),
+                rules,
+                password,
+            }),
+            shows_private_names: settings.show_private_names,
+            warnings: warnings(&settings),
             health,
             listeners,
             pod_listener,
-            servers: listeners::servers(&extra),
-            driver,
-            keys,
+            servers: listeners::servers(&settings),
+            services,
             drain,
             stall,
             auth_file,
@@ -238,23 +248,29 @@ impl Mirror {
 
     /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
     pub async fn run(self, quit: CancellationToken) {
-        let (driver, in_cluster, quit) = (self.driver, self.swarm.is_some(), quit.child_token());
+        let services = &self.services;
+        let driver = &services.driver;
+        let in_cluster = self.swarm.is_some();
+        let quit = quit.child_token();
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         nydus_registry::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
-            bound.start(driver.clone()).map_err(failed).ok()
+            let routes = self.features.peer_routes(services);
+            bound.start_with(Arc::new(driver.uploader()), routes).map_err(failed).ok()
         });
         driver.start(node).await;
-        driver.spawn(heap::trim_periodically());
+        let upkeep = Upkeep::new(services);
+        upkeep.start();
+        services.tasks.spawn(heap::trim_periodically());
         let front = self.front;
-        driver.spawn(front.collections.clone().tend());
-        driver.spawn(self.status.clone().tend());
-        let control = tokio::spawn(self.control.run(driver.clone(), front.collections.clone(), self.status.clone()));
+        self.features.start(&services.tasks);
+        let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
         let [mirror, healthy, numbers] = self.listeners;
-        let (server, measured) = (front.proxy.clone(), driver.clone());
-        let (answers, pods) =
-            (front.routes(Listener::Node), self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods))));
+        let server = front.proxy.clone();
+        let measured = services.clone();
+        let answers = front.routes(Listener::Node);
+        let pods = self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods)));
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",
@@ -267,13 +283,13 @@ impl Mirror {
             "/metrics",
             get(move || async move {
                 server.count_bypasses();
-                measured.update_metrics();
+                measured.driver.update_metrics();
                 let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
-        let metrics = metrics.merge(status::page::routes(self.status, self.shows_private_names));
-        let metrics = if in_cluster { metrics.merge(overview(&driver)) } else { metrics };
+        let metrics = metrics.merge(status::page::routes(self.features.status.clone(), self.shows_private_names));
+        let metrics = if in_cluster { metrics.merge(overview(&Overview::new(services))) } else { metrics };
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods);
         for ((listener, router), server) in listeners.zip(self.servers) {
@@ -288,13 +304,13 @@ impl Mirror {
         let keeping = async {
             loop {
                 tokio::time::sleep(SAVE_INTERVAL).await;
-                save_grants(&driver, self.keys, self.auth_file.clone()).await;
+                save_grants(driver, services.keys, self.auth_file.clone()).await;
             }
         };
         tokio::select! {
             () = quit.cancelled() => {}
             () = keeping => {}
-            () = driver.lost_data_dir.notified(), if is_state_directory(&self.health.data_dir) => {
+            () = upkeep.data_dir_lost(), if is_state_directory(&self.health.data_dir) => {
                 tracing::warn!("data_dir was deleted; stopping, so that systemd makes it again");
                 quit.cancel();
             }
@@ -310,9 +326,8 @@ impl Mirror {
             tracing::warn!(after = ?self.drain, "drain timeout: aborting the open requests; raise timeouts.drain to let them finish");
             serving.shutdown().await;
         }
-        driver.save_names().await;
-        driver.finish(end).await;
-        save_grants(&driver, self.keys, self.auth_file.clone()).await;
+        services.close(end).await;
+        save_grants(driver, services.keys, self.auth_file.clone()).await;
     }
 }
 
@@ -323,8 +338,8 @@ fn is_state_directory(dir: &std::path::Path) -> bool {
 }
 
 /// Takes over the data directory of a release without scopes. The file changes first, so that no later document can claim a blob.
-async fn migrate(driver: &Arc<Driver>, file: AuthCacheFile, secret: [u8; 32]) {
-    let own = driver.clone();
+async fn migrate(services: &Services, file: AuthCacheFile, secret: [u8; 32]) {
+    let own = services.clone();
     let migrate = move || match file.upgrade(&secret) {
         Ok(true) => crate::sources::migration::move_packages(&own),
         Ok(false) => {}
@@ -332,7 +347,7 @@ async fn migrate(driver: &Arc<Driver>, file: AuthCacheFile, secret: [u8; 32]) {
             tracing::warn!(%error, "could not upgrade data_dir, so cached packages are fetched again; check its disk");
         }
     };
-    driver.blocking(migrate).await;
+    services.tasks.blocking(migrate).await;
 }
 
 /// Writes the authorization cache to its file if it has changed.
@@ -378,23 +393,23 @@ pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
     collections::read_names(bytes);
     status::read_summary(bytes);
-    drop(crate::transfer::preheat::Order::decode(bytes));
+    drop(Order::decode(bytes));
     drop(dragonfly::translate(&String::from_utf8_lossy(bytes), "dfdaemon.yaml".as_ref()));
 }
 
 /// The cluster status routes.
-fn overview(driver: &Arc<Driver>) -> Router {
-    let handler = |render: fn(&Driver) -> Response| {
-        let driver = driver.clone();
+fn overview(overview: &Arc<Overview>) -> Router {
+    let handler = |render: fn(&Overview) -> Response| {
+        let overview = overview.clone();
         get(move || async move {
             // Blocks: it visits every cached blob.
-            tokio::task::spawn_blocking(move || render(&driver)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+            tokio::task::spawn_blocking(move || render(&overview)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         })
     };
     Router::new()
-        .route("/swarm/status", handler(|driver| Json(driver.status()).into_response()))
-        .route("/swarm/peers", handler(|driver| Json(driver.peers()).into_response()))
-        .route("/swarm/blobs", handler(|driver| Json(driver.blobs()).into_response()))
+        .route("/swarm/status", handler(|overview| Json(overview.status()).into_response()))
+        .route("/swarm/peers", handler(|overview| Json(overview.peers()).into_response()))
+        .route("/swarm/blobs", handler(|overview| Json(overview.blobs()).into_response()))
 }
 
 async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {

@@ -2,189 +2,144 @@
 //!
 //! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What takes time is a task that
 //! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing`. Local callers come in through
-//! `blob_reader` and `readers`. A node without `[swarm]` runs all of this with an empty view.
+//! `blob_reader`. A node without `[swarm]` runs all of this with an empty view.
 
 pub(crate) mod abandonment;
 mod authorize;
 pub(crate) mod blob_reader;
-mod content_store;
 pub(crate) mod context;
-mod documents;
 pub(crate) mod filling;
 mod inflight;
-pub(crate) mod local;
-mod overview;
 mod peer_requests;
 mod piece_budget;
-pub(crate) mod preheat;
 pub(crate) mod rate_limit;
 mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
 mod sparse;
+mod state;
 mod storing;
 mod tombstones;
-mod trust;
-mod upkeep;
 mod uploads;
-pub(crate) mod upstream;
 pub(crate) mod verification;
-mod view;
+pub(crate) mod view;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use nydus_rafs::Digest;
-use nydus_scheduler::config::Trust;
-use nydus_scheduler::grid::{MAX_PIECES, Pieces};
-use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::{Command, Config, Event, Peer, Scheduler, Time, View};
-use tokio::sync::{Notify, Semaphore};
-use tokio::task::AbortHandle;
+use nydus_scheduler::grid::Pieces;
+use nydus_scheduler::port::{OutgoingId, ReaderId, Verdict};
+use nydus_scheduler::protocol::{Sum, Urgency};
+use nydus_scheduler::{Access, AuthCache, Command, Event, Object, Peer, PieceState, Scheduler, Time};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::cache::attestations::Attestations;
-use crate::cache::documents::Documents;
-use crate::cache::store::Store;
-use crate::cluster::Node;
+use crate::cache::inflight::{FetchGroup, InflightPiece};
+use crate::cache::narrow;
+use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
+use crate::cache::store::{Loss, Pin, Store};
 use crate::cluster::identity::Identity;
-use crate::mirror::metrics::Metrics;
+use crate::cluster::{Node, SignedAttestation};
+use crate::counters::Metrics;
+use crate::origin::error::UpstreamError;
+use crate::peers::Peers;
 use crate::scope::Scopes;
-use crate::status::names::Names;
-use inflight::{InflightPieces, Owner};
-use peer_requests::Arrived;
+use crate::settings::Settings;
+use crate::tasks::Tasks;
+use crate::upstream::Upstreams;
+use authorize::Authorizer;
+use context::FetchContext;
+use filling::Filler;
+use inflight::{Entry, Owner};
+use peer_requests::Requester;
 use rate_limit::Limits;
-use readers::LocalReader;
-use sparse::Backfill;
-use tombstones::Tombstones;
-use upstream::Upstreams;
+use readers::{Held, LocalReader};
+use sparse::{Backfill, urgent_part};
+use state::DriverState;
+use storing::Storer;
+use tombstones::{Eraser, Tombstones};
+use uploads::Uploader;
+use verification::Checker;
 
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
 
 #[derive(Debug)]
 pub(crate) struct Driver {
-    pub(crate) store: Arc<Store>,
-    pub(crate) documents: Documents,
-    pub(crate) upstreams: Upstreams,
-    pub(crate) metrics: Arc<Metrics>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    peers: Arc<Peers>,
+    scopes: Arc<Scopes>,
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
     me: Weak<Self>,
     state: Mutex<DriverState>,
     /// Notified when a timer is due before [`DriverState::alarm`].
     sooner: Notify,
     epoch: Instant,
-    /// Both only in a cluster.
-    identity: Option<Arc<Identity>>,
-    node: OnceLock<Node>,
-    view: Mutex<Arc<View>>,
-    offers: Arc<Semaphore>,
     attestations: Attestations,
     tombstones: Tombstones,
     limits: Limits,
     backfill: Backfill,
     writes: Arc<Semaphore>,
-    trust: Trust,
+
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
     refuting: Mutex<HashMap<Digest, CancellationToken>>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
     drained: Notify,
-    /// Notified while the data directory is gone and cannot be made again.
-    pub(crate) lost_data_dir: Notify,
-    /// These answer peers about puts, and about this node.
-    pub(crate) keeper: OnceLock<Weak<dyn local::Responder>>,
-    pub(crate) reporter: OnceLock<Weak<dyn local::Responder>>,
-    pub(crate) names: Names,
     fills: filling::Fills,
-}
-
-#[derive(Debug)]
-struct DriverState {
-    scheduler: Scheduler,
-    /// Until when [`Driver::run_timers`] sleeps.
-    alarm: Option<Time>,
-    events: VecDeque<Event>,
-    next: u64,
-    inflight: InflightPieces,
-    readers: BTreeMap<ReaderId, LocalReader>,
-    piece_budget: piece_budget::PieceBudget,
-    peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
-    uploads: HashMap<IncomingId, uploads::ResponseWriter>,
-    reads: HashMap<RegistryReadId, registry_reads::Read>,
-    /// Pieces that rest on more than an attestation; only with [`Trust::Proof`].
-    proved: HashMap<Digest, Pieces>,
-    /// Pieces from peers whose blob has no known size yet.
-    early: HashMap<(Digest, u32), Arrived>,
 }
 
 impl Driver {
     /// It does nothing before [`Driver::start`].
     pub(crate) fn new(
-        identity: Option<Arc<Identity>>,
-        config: Config,
+        settings: &Settings,
         store: Arc<Store>,
-        upstreams: Upstreams,
+        upstreams: Arc<Upstreams>,
+        peers: Arc<Peers>,
+        scopes: Arc<Scopes>,
         metrics: Arc<Metrics>,
-        limits: Limits,
+        tasks: Tasks,
     ) -> Arc<Self> {
-        let (me, generation, boot) =
-            identity.as_ref().map_or((Peer([0; 32]), 0, 0), |own| (own.peer(), own.generation(), own.boot()));
-        let (trust, seed) = (config.trust, u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(boot));
-        let scheduler = Scheduler::new(me, generation, config, seed, Time(0));
-        let (alarm, events, next, inflight, readers, peer_requests, uploads, reads, proved, early) = Default::default();
-        let state = DriverState {
-            scheduler,
-            alarm,
-            events,
-            next,
-            inflight,
-            readers,
-            piece_budget: Default::default(),
-            peer_requests,
-            uploads,
-            reads,
-            proved,
-            early,
-        };
+        let identity = peers.identity();
+        let me = identity.map_or(Peer([0; 32]), Identity::peer);
+        let generation = identity.map_or(0, Identity::generation);
+        let seed =
+            u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
+        let scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
         Arc::new_cyclic(|me| Self {
             attestations: Attestations::new(store.dir()),
             // Among the blobs its file would be a stray one.
             tombstones: Tombstones::new(store.dir().parent().unwrap_or(store.dir())),
-            documents: Documents::new(store.clone()),
             store,
             upstreams,
+            peers,
+            scopes,
             metrics,
+            tasks,
             me: me.clone(),
-            state: Mutex::new(state),
+            state: Mutex::new(DriverState::new(scheduler)),
             sooner: Notify::new(),
             epoch: Instant::now(),
-            identity,
-            node: OnceLock::new(),
-            view: Mutex::default(),
-            offers: Arc::new(Semaphore::new(documents::MAX_OFFERS)),
-            limits,
+            limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
             backfill: Backfill::new(),
             writes: Arc::new(Semaphore::new(PENDING_WRITES as usize)),
-            trust,
             proofs_changed: Notify::new(),
             refuting: Mutex::default(),
-            tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
             drained: Notify::new(),
-            lost_data_dir: Notify::new(),
-            keeper: OnceLock::new(),
-            reporter: OnceLock::new(),
-            names: Names::default(),
             fills: filling::Fills::default(),
         })
     }
 
     /// Starts the timers and, in a cluster, advertises the cache.
     pub(crate) async fn start(self: &Arc<Self>, node: Option<Node>) {
-        self.spawn(self.clone().report_losses(self.store.watch_losses()));
+        self.tasks.spawn(self.clone().report_losses(self.store.watch_losses()));
         if let Some(node) = node {
             let own = self.clone();
             let restore = move || {
@@ -192,29 +147,48 @@ impl Driver {
                 own.tombstones
                     .read(SystemTime::now())
                     .into_iter()
-                    .for_each(|(object, lasts)| own.add_tombstone(object, lasts));
+                    .for_each(|(object, lasts)| own.eraser().add_tombstone(object, lasts));
             };
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
-            self.spawn(self.clone().watch_members(self.node.get_or_init(|| node).watch()));
+            self.tasks.spawn(view::watch_members(self.clone(), self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
             self.feed(Event::View(Arc::default()));
         }
-        self.spawn(self.clone().run_timers());
-        self.spawn(self.clone().tend_store());
-        self.spawn(self.clone().end_abandoned_downloads());
-        self.spawn(self.clone().follow_daemons());
+        self.tasks.spawn(self.clone().run_timers());
+
+        self.tasks.spawn(abandonment::end_abandoned_downloads(self.clone()));
     }
 
-    pub(crate) fn scopes(&self) -> &Scopes {
-        &self.upstreams.scopes
+    pub(crate) fn authorizer(self: &Arc<Self>) -> Authorizer {
+        Authorizer { driver: self.clone() }
     }
 
-    fn node(&self) -> Option<&Node> {
-        self.node.get()
+    pub(crate) fn checker(self: &Arc<Self>) -> Checker {
+        Checker { driver: self.clone() }
+    }
+
+    pub(crate) fn filler(self: &Arc<Self>) -> Filler {
+        Filler { driver: self.clone() }
+    }
+
+    fn storer(self: &Arc<Self>) -> Storer {
+        Storer { driver: self.clone() }
+    }
+
+    fn requester(self: &Arc<Self>) -> Requester {
+        Requester { driver: self.clone() }
+    }
+
+    pub(crate) fn uploader(self: &Arc<Self>) -> Uploader {
+        Uploader { driver: self.clone() }
+    }
+
+    pub(crate) fn eraser(self: &Arc<Self>) -> Eraser {
+        Eraser { driver: self.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, DriverState> {
@@ -223,12 +197,6 @@ impl Driver {
 
     fn now(&self) -> Time {
         Time(0) + self.epoch.elapsed()
-    }
-
-    /// Runs a task until it ends or the daemon stops.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        // Boxed, so that it is not copied into each future around it.
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(task))).abort_handle()
     }
 
     fn feed(&self, event: Event) {
@@ -277,41 +245,41 @@ impl Driver {
 
     fn execute(self: &Arc<Self>, state: &mut DriverState, command: Command) {
         match command {
-            Command::Request { outgoing, to, request } => self.request(state, outgoing, to, request),
+            Command::Request { outgoing, to, request } => self.requester().request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {
                 state.peer_requests.remove(&outgoing).into_iter().for_each(|open| open.cancel());
             }
             Command::Reject { outgoing, piece } => drop(state.take_arrived(outgoing, piece)),
-            Command::Read(request) => self.read(state, request),
+            Command::Read(request) => registry_reads::read(self, state, request),
             Command::StopRead { reading } => {
                 state.reads.remove(&reading).into_iter().for_each(|read| read.task.abort());
                 state.release(Owner::Read(reading));
             }
             Command::Attest { object, piece, sum } => self.attest(&object.0, piece, sum),
-            Command::Keep { from, object, piece } => self.keep(state, from, object, piece),
+            Command::Keep { from, object, piece } => self.storer().keep(state, from, object, piece),
             Command::Drop { object, pieces } => self.discard(state, &object.0, &pieces),
-            Command::Verify { object } => self.store.held(&object.0).iter().for_each(|pin| self.verify(pin)),
+            Command::Verify { object } => self.store.held(&object.0).iter().for_each(|pin| self.checker().verify(pin)),
             Command::Trust { object, pieces } => self.note_proof(state, object.0, &pieces),
             Command::Unlink { object } => {
-                self.unlink(object.0);
+                self.eraser().unlink(object.0);
                 self.attestations.forget_all(&object.0);
                 state.proved.remove(&object.0);
             }
-            Command::Answer { incoming, frame } => self.answer(state, incoming, &frame),
+            Command::Answer { incoming, frame } => self.uploader().answer(state, incoming, &frame),
             Command::Send { incoming, object, piece, offset, map } => {
-                self.answer(state, incoming, &map);
-                self.send(state, incoming, object, piece, offset);
+                self.uploader().answer(state, incoming, &map);
+                self.uploader().send(state, incoming, object, piece, offset);
             }
             Command::Abort { incoming } => state.abort_upload(incoming),
             Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
             Command::Check { access } => {
-                self.spawn(self.clone().check_in_background(access.object, self.clone().check(access)));
+                self.tasks.spawn(self.authorizer().check_in_background(access.object, self.authorizer().check(access)));
             }
             Command::PeerSize { object, size } => tracing::debug!(digest = %object.0, size, "using a peer's size"),
             Command::Grant { want } => state.grant(want),
             Command::Fail { want, pieces, why } => state.fail(want, &pieces, why),
-            Command::Report { to, report } => drop(self.spawn(self.clone().report(to, report))),
-            Command::Gossip { summary } => self.gossip(&summary),
+            Command::Report { to, report } => drop(self.tasks.spawn(self.requester().report(to, report))),
+            Command::Gossip { summary } => self.requester().gossip(&summary),
             Command::Drained => self.drained.notify_one(),
             Command::Quarantine { peer, misbehavior, object, piece } => {
                 self.metrics.quarantines.inc();
@@ -335,7 +303,7 @@ impl Driver {
 
     /// Leaves the cluster: withdraws the cache, and lets uploads finish until `end`.
     pub(crate) async fn leave(&self, end: tokio::time::Instant) {
-        let Some(node) = self.node() else { return };
+        let Some(node) = self.peers.node() else { return };
         node.say_leaving().await;
         self.feed(Event::Drain);
         if tokio::time::timeout_at(end, self.drained.notified()).await.is_err() {
@@ -344,7 +312,7 @@ impl Driver {
         node.leave(end).await;
     }
 
-    /// Until `end` completes and stores the pieces that were served, then ends all tasks.
+    /// Until `end` completes and stores the pieces that were served.
     pub(crate) async fn finish(&self, end: tokio::time::Instant) {
         let stored = async {
             self.backfill.drain().await;
@@ -353,14 +321,267 @@ impl Driver {
         if tokio::time::timeout_at(end, stored).await.is_err() {
             tracing::info!("incomplete pieces dropped: the registry did not send their rest in time");
         }
-        self.stop.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
-        self.store.close();
     }
-}
 
-/// Converts a piece index to the scheduler's type; none beyond the largest blob.
-pub(crate) fn narrow(piece: u64) -> Option<u32> {
-    u32::try_from(piece).ok().filter(|piece| *piece <= MAX_PIECES)
+    /// Stores a piece unless it is cached or in flight. Returns false if there is no room. Blocks.
+    pub(crate) fn insert(&self, pin: &Pin, piece: u64, bytes: &Bytes) -> io::Result<bool> {
+        let (mut claims, _wanted) = pin.blob().claim(piece..piece + 1, &FetchGroup::new([0; 32], false));
+        let Some(claim) = claims.pop() else { return Ok(true) };
+        if !claim.inflight().complete(bytes, blake3::hash(bytes).into()) {
+            return Err(io::Error::other("the piece is being written by another request"));
+        }
+        self.store.keep(pin, claim, PieceSource::Registry, || {})
+    }
+
+    /// Quarantines a peer that has signed false sums of `object`.
+    pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
+        let state = &mut *self.state();
+        state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));
+        self.feed_all(state, []);
+    }
+
+    /// Whether readers of this node are waiting for pieces.
+    pub(crate) fn has_demand(&self) -> bool {
+        self.state().scheduler.has_demand()
+    }
+
+    /// Records a peer's word about the size of a blob, and returns the size that this node goes by.
+    pub(crate) fn claim_size(self: &Arc<Self>, from: Peer, object: Object, size: u64) -> Option<u64> {
+        let cached = self.store.held(&object.0).map(|pin| pin.size());
+        let state = &mut *self.state();
+        let commands = state.scheduler.claim_size(self.now(), from, object, cached.unwrap_or(size));
+        commands.into_iter().for_each(|command| self.execute(state, command));
+        self.feed_all(state, []);
+        cached.or(state.scheduler.known_size(&object))
+    }
+
+    /// Writes the tombstones into a data directory that was made again. Blocks.
+    pub(crate) fn save_again(&self) {
+        self.tombstones.write(SystemTime::now());
+    }
+
+    /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
+    pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
+        let state = self.state();
+        let mut all = BTreeMap::new();
+        for LocalReader { context, .. } in state.readers.values() {
+            all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
+        }
+        for read in state.reads.values() {
+            all.entry(read.object().0).or_insert((false, false)).1 = true;
+        }
+        all
+    }
+
+    pub(crate) fn auth_cache<T>(&self, with: impl FnOnce(&mut AuthCache, Time) -> T) -> T {
+        with(self.state().scheduler.auth_cache(), self.now())
+    }
+
+    /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
+    pub(crate) fn admit(&self, access: &Access, size: u64) {
+        let granted = Event::Checked { access: access.clone(), verdict: Verdict::Granted };
+        self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
+    }
+
+    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something else.
+    ///
+    /// An unproved copy may itself have the wrong size. The store drops it, so none of its bytes reaches the caller.
+    pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
+        if self.store.held(&object.0).is_some_and(|pin| pin.proved() && pin.size() != size) {
+            let reason =
+                format!("size mismatch: the content does not have {size} bytes; is a login page or proxy in between?");
+            return Err(UpstreamError::Invalid { by: by.into(), reason });
+        }
+        Ok(size)
+    }
+
+    /// Starts to fetch the run of absent pieces at the beginning of `within`; empty if another caller was first.
+    fn launch(
+        self: &Arc<Self>,
+        pin: &Pin,
+        context: &Arc<FetchContext>,
+        within: Range<u64>,
+        first: Option<Range<u64>>,
+    ) -> Held {
+        let mut state = self.state();
+        let end = within.clone().find(|piece| self.would_deadlock(&state, context, *piece)).unwrap_or(within.end);
+        let mut reader = LocalReader::new(context, within.start..end, first);
+        let (claims, subscriptions) = pin.blob().claim(within.start..end, &reader.group);
+        if claims.is_empty() {
+            return Held::new();
+        }
+        reader.pieces.end = reader.pieces.start + claims.len() as u32;
+        let pieces = reader.pieces.clone();
+        let object = context.access.object;
+        let (id, event) = state.add_reader(reader, Some(pin));
+        state.piece_budget.add(context, claims.iter().map(Claim::inflight));
+        // Before the commands: the task that is spawned last runs first.
+        self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
+        for (piece, claim) in pieces.clone().zip(claims) {
+            state.inflight.insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
+        }
+        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its attestation as evidence.
+        let lost = pieces.filter(|_| !context.no_peer).map(|piece| Event::Lost { object, piece });
+        self.feed_all(&mut state, lost.chain([event]));
+        (within.start..).zip(subscriptions).collect()
+    }
+
+    /// Tells the scheduler that a caller waits for those of these pieces that are being prefetched.
+    fn raise(&self, pin: &Pin, pieces: Range<u64>) {
+        let mut state = self.state();
+        let object = Object(pin.digest());
+        let mut wants = Vec::new();
+        let DriverState { readers, scheduler, next, .. } = &mut *state;
+        let prefetches = readers.values_mut().filter(|reader| {
+            reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
+        });
+        for reader in prefetches {
+            // A want for a piece that has arrived or failed would fetch it again.
+            let is_due = |piece: &u32| {
+                pieces.contains(&u64::from(*piece))
+                    && scheduler.piece_state(&object, *piece).is_some()
+                    && !reader.raises.iter().any(|(_, raised)| raised.contains(piece))
+            };
+            let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
+            for run in due.chunk_by(|piece, following| piece + 1 == *following) {
+                *next += 1;
+                let id = ReaderId(*next);
+                let run = run[0]..run[0] + run.len() as u32;
+                wants.push(reader.want(id, run.clone(), Urgency::Demand, Some(pin)));
+                reader.raises.push((id, run));
+            }
+        }
+        if !wants.is_empty() {
+            self.feed_all(&mut state, wants);
+        }
+    }
+
+    /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
+    fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
+        let own = self.clone();
+        self.tasks.spawn(async move {
+            while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
+                piece.group.left.notified().await;
+            }
+            own.unwant(&mut own.state(), id);
+        });
+    }
+
+    fn unwant(&self, state: &mut DriverState, id: ReaderId) {
+        let raises = state.readers.get_mut(&id).map(|reader| std::mem::take(&mut reader.raises)).unwrap_or_default();
+        let wants = raises.into_iter().map(|(raise, _)| raise).chain([id]);
+        self.feed_all(state, wants.map(|want| Event::Unwant { want }));
+        state.readers.remove(&id);
+        state.release(Owner::Reader(id));
+    }
+
+    /// Whether a download on this node could be waiting for a mirror that a request came through.
+    fn may_deadlock(&self, context: &FetchContext) -> bool {
+        (!context.hops.is_empty() && self.upstreams.links().has_mirrors())
+            || (context.is_relayed_by_cluster() & self.peers.identity().is_some())
+    }
+
+    /// Such a request joins only a download that reads the registry.
+    fn would_deadlock(&self, state: &DriverState, context: &FetchContext, piece: u64) -> bool {
+        let piece_state = || state.scheduler.piece_state(&context.access.object, narrow(piece)?);
+        self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
+    }
+
+    /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
+    pub(crate) fn reads_ranges(&self) -> bool {
+        self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
+    }
+
+    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
+    fn sparse_part(&self, context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
+        let part = urgent_part(context, wanted, extent.clone());
+        // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
+        let is_demand = context.urgency == Urgency::Demand;
+        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.peers.wants_proof());
+        (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
+    }
+
+    fn note_proof(&self, state: &mut DriverState, digest: Digest, pieces: &Pieces) {
+        if self.peers.wants_proof() {
+            state.proved.entry(digest).or_default().extend(pieces);
+            self.proofs_changed.notify_waiters();
+        }
+    }
+
+    fn forget_proof(&self, state: &mut DriverState, digest: &Digest, piece: u32) {
+        state.proved.entry(*digest).and_modify(|proved| _ = proved.remove(piece));
+        self.proofs_changed.notify_waiters();
+    }
+
+    fn is_proved(&self, pin: &Pin, piece: u64) -> bool {
+        let proved = |piece| self.state().proved.get(&pin.digest()).is_some_and(|proved| proved.has(piece));
+        pin.proved() || narrow(piece).is_some_and(proved)
+    }
+
+    fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
+        if let Some(identity) = self.peers.identity() {
+            self.attestations.note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
+        }
+    }
+
+    /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.
+    fn advertise(&self, pin: &Pin) {
+        if let Some(event) = self.peers.identity().and_then(|identity| self.attestations.restore(pin, identity)) {
+            self.feed(event);
+        }
+    }
+
+    fn discard(&self, state: &mut DriverState, digest: &Digest, pieces: &Pieces) {
+        let Some(pin) = self.store.held(digest) else { return };
+        for piece in pieces.iter() {
+            pin.drop_piece(piece.into());
+            self.attestations.forget(digest, piece);
+            self.forget_proof(state, digest, piece);
+        }
+    }
+
+    /// Withdraws lost pieces from the cluster. A peer that asks meanwhile is told that they are gone.
+    async fn report_losses(self: Arc<Self>, mut losses: mpsc::UnboundedReceiver<Loss>) {
+        while let Some(Loss { digest, pieces }) = losses.recv().await {
+            let mut state = self.state();
+            let object = Object(digest);
+            let pin = self.store.held(&digest);
+            // A new download has told the scheduler already.
+            let is_absent =
+                |piece: &u64| pin.as_ref().is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
+            let lost: Vec<u32> = pieces.into_iter().filter(is_absent).filter_map(narrow).collect();
+            lost.iter().for_each(|piece| self.attestations.forget(&digest, *piece));
+            self.feed_all(&mut state, lost.iter().map(|&piece| Event::Lost { object, piece }));
+            if pin.is_none() {
+                self.attestations.forget_blob(&digest);
+                state.proved.remove(&digest);
+                if lost.is_empty() {
+                    state.scheduler.set_aside(object);
+                } else {
+                    state.scheduler.report_lost(object);
+                    self.feed_all(&mut state, []);
+                }
+            }
+        }
+    }
+
+    /// Makes a blob ready for a caller or a peer: wakes it if it sleeps.
+    pub(crate) async fn wake(self: &Arc<Self>, digest: Digest) {
+        self.checker().await_refutation(&digest).await;
+        if self.store.is_asleep(&digest) {
+            let own = self.clone();
+            let wake = move || own.store.wake(&digest, true).iter().for_each(|pin| own.advertise(pin));
+            // It fails only when the runtime shuts down.
+            drop(self.tasks.spawn_blocking(wake).await);
+        }
+    }
+
+    /// Advertises the retained and the most recently read small blobs; the others wake when a peer asks. Blocks.
+    fn advertise_recent(&self) {
+        let retained = self.store.retained();
+        let recent = self.store.recent_asleep();
+        for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
+            self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -11,27 +12,68 @@ use http::request::Parts;
 use nydus_registry::control::collections::Status;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Access, Object};
+use nydus_scheduler::{Access, AuthKeys, Object};
 
 use super::listing::{File, Listing};
-use super::{Caller, Collections, Error, PUT_SOURCE, Progress};
+use super::{Caller, Error, Progress};
 use crate::cache::pieces::PieceSource;
-use crate::cache::store::Pin;
-use crate::origin::{Credential, Origin};
+use crate::cache::store::{Pin, Store};
+use crate::origin::{Credential, Origin, PUT_SOURCE};
+use crate::proxy::Proxy;
+use crate::proxy::logins::Logins;
+use crate::services::Services;
+use crate::sources::catalog::Catalog;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
+use crate::upstream::Upstreams;
 
 /// Files that are read at once.
 const CONCURRENCY: usize = 8;
 /// Reads of a file. After wrong bytes from a peer the next one takes the origin's.
 const TRIES: u32 = 3;
 
-impl Collections {
+/// Admits callers to listed files, and reads these.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    tasks: Tasks,
+    keys: AuthKeys,
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    logins: Arc<Logins>,
+    stall: Duration,
+}
+
+impl Reader {
+    pub(crate) fn new(
+        services: &Services,
+        proxy: &Arc<Proxy>,
+        catalog: &Arc<Catalog>,
+        logins: &Arc<Logins>,
+        stall: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            tasks: services.tasks.clone(),
+            keys: services.keys,
+            proxy: proxy.clone(),
+            catalog: catalog.clone(),
+            logins: logins.clone(),
+            stall,
+        })
+    }
+
     /// Returns the context with which the caller may read a file.
-    pub(super) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
+    pub(crate) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
         let access = |caller| Access { caller, object: file.object, origin: file.origin.as_str().into() };
         let context = |access: Access| {
             let key = self.keys.key(&access);
@@ -44,26 +86,28 @@ impl Collections {
                 // As a private blob it is never read speculatively from its origin, which does not exist.
                 let context = context(access(Some([0; 32])))?;
                 self.driver.wake(file.object.0).await;
-                self.driver.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
+                self.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
                 // The size of an index is a caller's claim.
-                if self.driver.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size)
-                {
+                if self.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size) {
                     return Err(Error::Missing("its size is not that of the cached file".into()));
                 }
                 self.driver.admit(&context.access, file.size);
                 (context, file.size)
             }
             Origin::Source { name, locator } => {
-                let credential = self.sources.credential(name, &caller.credential, caller.listener)?;
-                self.sources.admit(name, locator, &credential, false).await?
+                let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
+                self.catalog.admit(name, locator, &credential, false).await?
             }
             Origin::Registry { registry, repo } => {
-                let authorization = self.log_in(registry, repo, &context(access(None))?.path, caller).await?;
+                let authorization = self
+                    .logins
+                    .log_in(registry, repo, &context(access(None))?.path, caller.credential.authorization.as_ref())
+                    .await?;
                 let context = context(access(authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()))))?;
                 let context =
                     FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
                 let size = self.proxy.admit_blob(&context).await.map_err(Error::from);
-                (context, size.inspect_err(|error| self.log_out(registry, repo, error))?)
+                (context, size.inspect_err(|error| self.logins.log_out(registry, repo, error.status()))?)
             }
         };
         if (context.access.object, size) == (file.object, file.size) {
@@ -74,7 +118,7 @@ impl Collections {
     }
 
     /// Succeeds if the caller may read all files of a listing.
-    pub(super) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
         let admit = |file: File| async move {
             self.admit(&file, caller).await.map(drop).map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
@@ -83,12 +127,12 @@ impl Collections {
     }
 
     /// Succeeds if the origin itself has just accepted the caller for a file.
-    pub(super) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn confirm(&self, file: &File, caller: &Caller) -> Result<(), Error> {
         let context = self.admit(file, caller).await?;
         match Origin::parse(&file.origin) {
-            Origin::Source { name, locator } => Ok(self.sources.confirm(name, locator, &context.credential).await?),
+            Origin::Source { name, locator } => Ok(self.catalog.confirm(name, locator, &context.credential).await?),
             Origin::Registry { .. } => {
-                let confirmed = Box::pin(self.driver.upstreams.confirm(&context.call())).await;
+                let confirmed = Box::pin(self.upstreams.probe().confirm(&context.call())).await;
                 confirmed.map(drop).map_err(|error| Arc::new(error).into())
             }
         }
@@ -113,7 +157,7 @@ impl Collections {
         self.content_of(file, caller, request).await
     }
 
-    pub(super) async fn content_of(&self, file: &File, caller: &Caller, request: &Parts) -> Result<Response, Error> {
+    pub(crate) async fn content_of(&self, file: &File, caller: &Caller, request: &Parts) -> Result<Response, Error> {
         let context = self.admit(file, caller).await?;
         // Nothing but its hash can prove a part of what was put.
         let verifies = has_no_origin(file) && request.headers.contains_key(http::header::RANGE);
@@ -124,10 +168,9 @@ impl Collections {
     pub(crate) fn status(&self, listing: &Listing) -> Status {
         let mut status = Status::default();
         for file in listing.distinct() {
-            let asleep =
-                || self.driver.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
+            let asleep = || self.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
             for (source, bytes) in
-                self.driver.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
+                self.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
             {
                 status.cached += bytes;
                 match source {
@@ -142,7 +185,7 @@ impl Collections {
 
     async fn open(&self, file: &File, caller: &Caller, urgency: Urgency) -> Result<(Pin, Arc<FetchContext>), Error> {
         let context = FetchContext { whole: true, urgency, ..self.admit(file, caller).await? };
-        let pin = self.driver.store.pin(file.object.0, file.size);
+        let pin = self.store.pin(file.object.0, file.size);
         Ok((
             pin.ok_or_else(|| Error::Unavailable("it is being read with another size; try again".into()))?,
             context.into(),
@@ -153,7 +196,7 @@ impl Collections {
     async fn read(&self, pin: &Pin, context: &Arc<FetchContext>, mut take: impl FnMut(Bytes)) -> Result<(), Error> {
         let reader = BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), 0..pin.size(), Held::new());
         let mut reader = reader.with(Verification::of_whole(pin));
-        let limit = self.stall.max(self.driver.upstreams.whole_blob());
+        let limit = self.stall.max(self.upstreams.whole_blob());
         let silent = |_| Error::Unavailable(format!("no source has sent a byte for {limit:?}"));
         while let Some(bytes) = tokio::time::timeout(limit, reader.next()).await.map_err(silent)?? {
             take(bytes);
@@ -164,8 +207,9 @@ impl Collections {
     }
 
     /// Reads a small file.
-    pub(super) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
-        let ((pin, context), mut all) = (self.open(file, caller, Urgency::Demand).await?, Vec::new());
+    pub(crate) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
+        let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
+        let mut all = Vec::new();
         self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes)).await.map_err(|error| explain(file, error))?;
         Ok(all)
     }
@@ -185,7 +229,9 @@ impl Collections {
                 progress.done.fetch_add(file.size, Ordering::Relaxed);
                 return Ok(sums.concat());
             }
-            let (mut sums, mut hash, mut read) = (Vec::new(), blake3::Hasher::new(), 0);
+            let mut sums = Vec::new();
+            let mut hash = blake3::Hasher::new();
+            let mut read = 0;
             // A reader's bytes never span two pieces.
             let take = |bytes: Bytes| {
                 progress.done.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -208,7 +254,7 @@ impl Collections {
     }
 
     /// Returns the sums of all files, in the order of [`Listing::distinct`].
-    pub(super) async fn prove(
+    pub(crate) async fn prove(
         &self,
         listing: &Listing,
         caller: &Caller,
@@ -227,29 +273,30 @@ impl Collections {
     }
 
     /// Brings all files of a listing, which are retained, onto this node's disk.
-    pub(super) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
-        let (store, blobs) = (self.driver.store.clone(), listing.blobs());
-        self.driver
+    pub(crate) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
+        let store = self.store.clone();
+        let blobs = listing.blobs();
+        self.tasks
             .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))
             .await;
         self.prove(listing, caller, Urgency::Demand, progress).await?;
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
             if let Err(Some(error)) =
-                self.driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
+                self.driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
             {
                 return Err(explain(file, error.into()));
             }
-            if !self.driver.is_whole(&pin).await {
+            if !self.driver.checker().is_whole(&pin).await {
                 return Err(Error::NoRoom(format!(
                     "{:?} could not be cached; check the free space of the mirror's data_dir",
                     file.path
                 )));
             }
         }
-        let dir = self.driver.store.dir().to_owned();
+        let dir = self.store.dir().to_owned();
         Ok(self
-            .driver
+            .tasks
             .blocking(move || Ok::<_, std::io::Error>(nix::unistd::syncfs(std::fs::File::open(dir)?)?))
             .await?)
     }

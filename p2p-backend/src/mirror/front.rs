@@ -12,13 +12,18 @@ use nydus_registry::input;
 use nydus_registry::listener::{Connection, is_proxied};
 use url::Url;
 
-use super::PrepareError;
-use super::config::proxy::{ProxyConfig, Rule};
-use super::metrics::ResponseLabels;
-use crate::collections::Collections;
+use crate::counters::{Metrics, ResponseLabels};
+use crate::models::registry::ModelRegistry;
+use crate::origin::Listener;
 use crate::proxy::Proxy;
+use crate::proxy::logins::Logins;
 use crate::proxy::prefixed::Prefixed;
-use crate::sources::{Failure, Listener, Proxied, Sources, path};
+use crate::settings::PrepareError;
+use crate::settings::proxy::{ProxyConfig, Rule};
+use crate::sources::catalog::Catalog;
+use crate::sources::{Failure, Proxied, Sources};
+use crate::upstream::source::client::FOLLOWED;
+use crate::upstream::source::path;
 
 /// Sends a download through the cluster without a rule.
 const USE_P2P: &str = "x-dragonfly-use-p2p";
@@ -26,8 +31,11 @@ const USE_P2P: &str = "x-dragonfly-use-p2p";
 #[derive(Debug)]
 pub(super) struct Front {
     pub(super) proxy: Arc<Proxy>,
-    pub(super) sources: Arc<Sources>,
-    pub(super) collections: Arc<Collections>,
+    pub(super) sources: Sources,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) models: Arc<ModelRegistry>,
+    pub(super) logins: Arc<Logins>,
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
 }
@@ -82,7 +90,7 @@ impl Front {
             answer.headers_mut().insert(PROXY_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"nydus-p2p\""));
             return answer;
         }
-        if listener == Listener::Node && !is_proxied && request.headers().contains_key(crate::sources::FOLLOWED) {
+        if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
             return self.refuse(
                 StatusCode::FORBIDDEN,
                 "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
@@ -102,11 +110,11 @@ impl Front {
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
-        if self.collections.serves(&request) {
-            return Box::pin(self.collections.clone().answer(request)).await;
+        if self.models.serves(&request) {
+            return Box::pin(self.models.clone().answer(request)).await;
         }
         match Prefixed::of(&self.proxy.parser, &request) {
-            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.collections)).await,
+            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await,
             None => self.proxy.clone().answer(request).await,
         }
     }
@@ -122,7 +130,7 @@ impl Front {
         }
         let is_forced =
             request.headers().get(USE_P2P).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
-        if let Some((source, locator)) = self.sources.server_of(&url) {
+        if let Some((source, locator)) = self.catalog.server_of(&url) {
             return Ok(Destination::File(Proxied {
                 source,
                 locator,
@@ -147,7 +155,7 @@ impl Front {
 
     fn refuse(&self, status: StatusCode, why: &str) -> Response {
         let labels = ResponseLabels { kind: "refused", code: status.as_u16() };
-        self.proxy.driver.metrics.requests.get_or_create(&labels).inc();
+        self.metrics.requests.get_or_create(&labels).inc();
         let headers = [("x-dragonfly-error-type", "proxy"), (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff")];
         (status, headers, format!("nydus-p2p: {why}\n")).into_response()
     }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::StatusCode;
 use nydus_registry::offload::Name;
 use nydus_scheduler::Authorization;
@@ -13,11 +14,10 @@ use nydus_scheduler::protocol::Urgency;
 use super::failure::Failure;
 use super::outage::ANONYMOUS_TOKEN;
 use super::{Proxy, lock};
-use crate::mirror::metrics::CheckLabel;
+use crate::counters::CheckLabel;
+use crate::origin::error::UpstreamError;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
-use crate::transfer::upstream::UpstreamError;
-use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ impl Proxy {
                 return Ok((size, Held::new()));
             }
             Authorization::Fresh(size) | Authorization::Stale(size) => {
-                size.or_else(|| self.driver.store.held(&context.digest()).map(|pin| pin.size()))
+                size.or_else(|| self.store.held(&context.digest()).map(|pin| pin.size()))
             }
             Authorization::Unknown => None,
         };
@@ -141,12 +141,14 @@ impl Proxy {
         first: Option<Range<u64>>,
         waits_for_whole: bool,
     ) -> <Check as Future>::Output {
-        let (begun, limit, check) = (Instant::now(), self.headers_within, self.check(content, first.clone()));
+        let begun = Instant::now();
+        let limit = self.headers_within;
+        let check = self.check(content, first.clone());
         if !waits_for_whole {
             let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }
-        let is_early = || begun.elapsed() < self.driver.upstreams.whole_blob() / 2;
+        let is_early = || begun.elapsed() < self.upstreams.whole_blob() / 2;
         match check.await {
             // The shared check belonged to a caller with a shorter timeout.
             Err(error) if matches!(*error, UpstreamError::Silent { .. }) && is_early() => {
@@ -163,22 +165,25 @@ impl Proxy {
             Some(asked) if asked.elapsed() < RECHECK => return true,
             Some(asked) => *asked = Instant::now(),
         }
-        self.driver
-            .spawn(self.driver.clone().check_in_background(content.context.access.object, self.check(content, None)));
+        self.tasks.spawn(
+            self.driver.authorizer().check_in_background(content.context.access.object, self.check(content, None)),
+        );
         true
     }
 
     /// Callers share a check, so that only the first fetches pieces before the registry has answered.
     fn check(self: &Arc<Self>, content: &ContentRequest, first: Option<Range<u64>>) -> Shared<Check> {
-        let (proxy, context, mark) = (self.clone(), content.context.clone(), content.mark);
-        let (mut checks, key) =
-            (lock(&self.checks), (context.key, context.hops.clone(), context.no_peer, context.urgency));
+        let proxy = self.clone();
+        let context = content.context.clone();
+        let mark = content.mark;
+        let mut checks = lock(&self.checks);
+        let key = (context.key, context.hops.clone(), context.no_peer, context.urgency);
         if let Some(check) = checks.get(&key).and_then(WeakShared::upgrade) {
             return check;
         }
         let own_key = key.clone();
         let check = async move {
-            let answer = proxy.driver.authorize(&context, first).await;
+            let answer = proxy.driver.authorizer().authorize(&context, first).await;
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&proxy.silent).remove(context.registry());
             }

@@ -9,22 +9,22 @@ use axum::response::Response;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
+use super::failure::Failure;
 use super::request::daemon;
 use super::{CONTENT_DIGEST, Proxy, etag, text};
 use crate::origin::Origin;
-use crate::proxy::failure::Failure;
+use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, begins};
 use crate::serve::{body, prefetch};
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
-use crate::transfer::upstream::UpstreamError;
 use crate::transfer::verification::Verification;
-use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
 
 impl Proxy {
     /// Answers a request for a blob of `size` bytes, whose caller another front end has admitted.
@@ -35,8 +35,10 @@ impl Proxy {
         request: &Parts,
     ) -> Result<Response, Failure> {
         let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
-        let (head, daemon) = (request.method == Method::HEAD, daemon(&request.headers));
-        let (context, prefetches) = (Arc::new(context), prefetch::is_wanted(&request.headers, self.prefetch));
+        let head = request.method == Method::HEAD;
+        let daemon = daemon(&request.headers);
+        let context = Arc::new(context);
+        let prefetches = prefetch::is_wanted(&request.headers, self.prefetch);
         let content = ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches };
         self.blob(&content, &request.headers, permit).await
     }
@@ -50,7 +52,8 @@ impl Proxy {
         if content.head && headers.contains_key(CONFIRM) {
             return self.confirm(&content.context).await;
         }
-        let (begun, lists) = (Instant::now(), content.head && headers.contains_key(CACHED));
+        let begun = Instant::now();
+        let lists = content.head && headers.contains_key(CACHED);
         if !lists {
             self.driver.wake(content.context.digest()).await;
         }
@@ -71,7 +74,7 @@ impl Proxy {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if lists {
-            response_headers.insert(CACHED, text(&format_ranges(self.driver.store.ranges(&content.context.digest()))));
+            response_headers.insert(CACHED, text(&format_ranges(self.store.ranges(&content.context.digest()))));
         }
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
@@ -100,7 +103,7 @@ impl Proxy {
     /// Answers HEAD by the upstream's word alone: the caller is about to evict its copy, and this cache may evict too.
     async fn confirm(&self, context: &FetchContext) -> Result<Response, Failure> {
         let limit = self.headers_within;
-        let confirmed = tokio::time::timeout(limit, Box::pin(self.driver.upstreams.confirm(&context.call()))).await;
+        let confirmed = tokio::time::timeout(limit, Box::pin(self.upstreams.probe().confirm(&context.call()))).await;
         let size = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })??;
         let mut answer = Response::new(Body::empty());
         answer.headers_mut().insert(CONFIRM, HeaderValue::from_static("1"));
@@ -117,7 +120,7 @@ impl Proxy {
         held: Held,
         begun: Instant,
     ) -> Result<(), Failure> {
-        let pin = self.driver.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
+        let pin = self.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
         let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
@@ -132,12 +135,12 @@ impl Proxy {
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
-        let Some(pin) = self.driver.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
+        let Some(pin) = self.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
         let context = content.context.clone();
         content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
             pin.note_stated(context.stated());
-            self.driver.names.note_blob(&context.access, size);
+            self.names.note_blob(&context.access, size);
         }
         let prefetches = content.prefetches && range.end - range.start < size;
         let is_verified = range == (0..size) && !context.verifies;
@@ -146,7 +149,7 @@ impl Proxy {
         if prefetches {
             reader.prefetch_rest();
         }
-        let limit = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
+        let limit = if content.context.whole { self.upstreams.whole_blob() } else { self.headers_within };
         let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
             if let UpstreamError::Invalid { .. } = *error {
                 // The cached size may be wrong.

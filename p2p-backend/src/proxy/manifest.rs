@@ -10,20 +10,21 @@ use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::registry::head::{is_page, length};
 use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 use serde::de::IgnoredAny;
 
 use super::admission::ContentRequest;
+use super::failure::Failure;
+use super::manifest_cache::{MAX_MANIFEST, Manifest};
 use super::outage::{ANONYMOUS_TOKEN, is_bearer};
+use super::request::ParsedRequest;
 use super::tags::{Descriptor, Resolution, TagKey, accepts};
 use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
-use crate::proxy::failure::Failure;
-use crate::proxy::manifest_cache::{MAX_MANIFEST, Manifest};
-use crate::proxy::request::ParsedRequest;
-use crate::transfer::upstream::consent::may_be_message;
-use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
-use nydus_registry::registry::head::{is_page, length};
+use crate::origin::error::UpstreamError;
+use crate::upstream::consent::may_be_message;
+use crate::upstream::{Anonymous, Call};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
@@ -53,12 +54,12 @@ impl<'r> TagRequest<'r> {
 
 impl Proxy {
     fn access_to(&self, request: &TagRequest<'_>, digest: Digest) -> Access {
-        self.driver.scopes().access(&request.access.origin, Object(digest)).by(request.access.caller)
+        self.scopes.access(&request.access.origin, Object(digest)).by(request.access.caller)
     }
 
     /// Returns the cached manifest that `origin` may open by stating its digest.
     pub(super) fn kept_manifest(&self, origin: &str, digest: Digest) -> Option<Manifest> {
-        lock(&self.manifests).get(&self.driver.scopes().object(origin, Object(digest)).0)
+        lock(&self.manifests).get(&self.scopes.object(origin, Object(digest)).0)
     }
 
     /// Returns the cached manifest that the headers of a tag describe.
@@ -146,12 +147,14 @@ impl Proxy {
             return;
         }
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
-        let (proxy, accept) = (self.clone(), request.call.accept.cloned());
+        let proxy = self.clone();
+        let accept = request.call.accept.cloned();
         self.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
-            let (request, asked) = (TagRequest::new(call, true, ANONYMOUS_TOKEN), Instant::now());
-            let answer = proxy.driver.upstreams.head_anonymously(&request.call).await;
+            let request = TagRequest::new(call, true, ANONYMOUS_TOKEN);
+            let asked = Instant::now();
+            let answer = proxy.upstreams.probe().head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
             let kept = proxy.described_manifest(&request, headers);
             let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
@@ -261,8 +264,8 @@ impl Proxy {
     /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
     async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
         let call = Call { method: Method::HEAD, ..call.clone() };
-        let upstream = &self.driver.upstreams;
-        for via in upstream.mirrors(true) {
+        let upstream = &self.upstreams;
+        for via in upstream.links().mirrors(true) {
             if let Ok(answer) = upstream.send(via, &call).await
                 && !may_be_message(&answer.headers)
             {
@@ -280,7 +283,7 @@ impl Proxy {
 
     /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's headers.
     async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Fetched, UpstreamError> {
-        for via in self.driver.upstreams.mirrors(true) {
+        for via in self.upstreams.links().mirrors(true) {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => {
@@ -297,10 +300,10 @@ impl Proxy {
         call: &Call<'_>,
         digest: Option<&Digest>,
     ) -> Result<Fetched, UpstreamError> {
-        let upstream = &self.driver.upstreams;
+        let upstream = &self.upstreams;
         let mut answer = upstream.send(via, call).await?;
         let invalid = |reason: &str| UpstreamError::Invalid {
-            by: upstream.name(via, call.registry).to_owned(),
+            by: upstream.links().name(via, call.registry).to_owned(),
             reason: format!("{}: {reason}", call.path),
         };
         let mut body = BytesMut::new();
@@ -327,7 +330,7 @@ impl Proxy {
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };
         let manifest = Manifest { digest: found, media_type, body: body.freeze() };
-        let object = self.driver.scopes().object(&format!("{}/{}", call.registry, call.repo), Object(found));
+        let object = self.scopes.object(&format!("{}/{}", call.registry, call.repo), Object(found));
         lock(&self.manifests).keep(object.0, manifest.clone());
         Ok((manifest, answer.headers))
     }

@@ -16,9 +16,10 @@ use nydus_scheduler::{Access, Authorization};
 use super::failure::Failure;
 use super::request::{ParsedRequest, Target};
 use super::{Proxy, lock};
+use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;
 use crate::transfer::context::FetchContext;
-use crate::transfer::upstream::{Anonymous, UpstreamError};
+use crate::upstream::Anonymous;
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.
@@ -88,7 +89,8 @@ impl Proxy {
             return failure;
         };
         let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else { return failure };
-        let (origin, mut repositories) = (format!("{registry}/{repo}"), lock(&self.repositories));
+        let origin = format!("{registry}/{repo}");
+        let mut repositories = lock(&self.repositories);
         match &**error {
             UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, challenges, .. } if !challenges.is_empty() => {
                 repositories.note(origin, challenges);
@@ -98,8 +100,9 @@ impl Proxy {
             | UpstreamError::Unreachable { .. }
             | UpstreamError::Silent { .. } => {
                 if let Some(known) = repositories.0.get(&origin) {
-                    let (by, status, challenges) =
-                        (registry.clone(), StatusCode::UNAUTHORIZED, known.challenges.clone());
+                    let by = registry.clone();
+                    let status = StatusCode::UNAUTHORIZED;
+                    let challenges = known.challenges.clone();
                     let body = Bytes::from(format!("its last challenge, repeated because {error}"));
                     return UpstreamError::Refused { by, status, challenges, body }.into();
                 }
@@ -121,9 +124,10 @@ impl Proxy {
         if !is_probed || self.is_fresh(&access) {
             return;
         }
-        let (proxy, context) = (self.clone(), context.clone());
+        let proxy = self.clone();
+        let context = context.clone();
         self.probe(access.clone(), false, async move {
-            let answer = proxy.driver.upstreams.head_anonymously(&context.call()).await;
+            let answer = proxy.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
                     return Anonymous::Refused;
@@ -153,7 +157,7 @@ impl Proxy {
             probes.turn.clone()
         };
         let proxy = self.clone();
-        self.driver.spawn(async move {
+        self.tasks.spawn(async move {
             let mut is_open = turn.lock().await;
             let is_due = lock(&proxy.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
             let mut pause = None;

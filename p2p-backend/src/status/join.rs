@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use nydus_registry::control::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
 
-use super::names::{Key, Name, Rank};
 use super::summary::Summary;
+use crate::names::{Key, MIN_SIZE, Name, Rank};
 
 const MAX_ITEMS: usize = 200;
 const MAX_TRANSFERS: usize = 500;
@@ -31,7 +31,8 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     }
     let mut items: Vec<Item> =
         names.iter().map(|name| Item { name: shown(name), size: name.size(), held: Vec::new() }).collect();
-    let (mut transfers, mut problems) = (Vec::new(), Vec::new());
+    let mut transfers = Vec::new();
+    let mut problems = Vec::new();
     for (node, Reported { summary, .. }) in all.iter().enumerate() {
         let mut held = BTreeMap::<usize, u64>::new();
         for (blob, bytes) in &summary.held {
@@ -103,14 +104,14 @@ fn merge(all: &[Reported]) -> Vec<Name> {
     let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
     repositories.iter_mut().for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
     // What is left of most is a configuration, which is no layer.
-    names.extend(repositories.into_iter().filter(|name| name.size() >= super::names::MIN_SIZE));
+    names.extend(repositories.into_iter().filter(|name| name.size() >= MIN_SIZE));
     let mut rest = Name::default();
     (rest.text, rest.is_public) = (UNNAMED.into(), true);
     for (blob, bytes) in all.iter().flat_map(|one| &one.summary.held).filter(|(blob, _)| !named.contains(blob)) {
         let size = rest.blobs.entry(*blob).or_default();
         *size = (*size).max(*bytes);
     }
-    names.extend(Some(rest).filter(|rest| rest.size() >= super::names::MIN_SIZE));
+    names.extend(Some(rest).filter(|rest| rest.size() >= MIN_SIZE));
     names
 }
 
@@ -136,7 +137,8 @@ mod tests {
         ]
         .map(|summary| reported(&summary));
         let item = |name: &str, size, held: &[_]| Item { name: Some(name.into()), size: size * MIB, held: held.into() };
-        let (full, public) = (join(&all, true), join(&all, false));
+        let full = join(&all, true);
+        let public = join(&all, false);
         let rest = [item("r/app", 3, &[(1, MIB)]), item(UNNAMED, 1, &[(1, MIB)])];
         assert_eq!(full.items, [&[item("r/app:1", 6, &[(0, 6 * MIB), (1, MIB)])][..], &rest].concat());
         assert_eq!((full.saved, full.transfers[0].name.as_deref(), full.transfers[0].held), (8, Some("r/app:1"), MIB));

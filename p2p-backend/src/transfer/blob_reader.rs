@@ -21,13 +21,13 @@ use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
-use super::upstream::UpstreamError;
 use super::verification::{Hasher, Rejection, Verification};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
-use crate::mirror::metrics::SourceLabel;
+use crate::counters::SourceLabel;
+use crate::origin::error::UpstreamError;
 
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
@@ -76,13 +76,13 @@ impl BlobReader {
         held: Held,
     ) -> Self {
         pin.is_relied_on.fetch_or(!context.verifies, Ordering::SeqCst);
-        driver.verify(&pin);
+        driver.checker().verify(&pin);
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
         let held: BTreeMap<u64, PieceSubscription> =
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
-        let needs_proof = driver.wants_proof() && !context.verifies;
+        let needs_proof = driver.peers.wants_proof() && !context.verifies;
         let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !direct;
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
@@ -128,7 +128,7 @@ impl BlobReader {
 
     /// Has the rest of its blob fetched in the background.
     pub(crate) fn prefetch_rest(&self) {
-        self.driver.fill_later(&self.pin, &self.context);
+        self.driver.filler().fill_later(&self.pin, &self.context);
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -222,13 +222,13 @@ impl BlobReader {
                 (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
             }
         };
-        let by = self.driver.upstreams.name(Upstream::Registry, self.context.registry());
+        let by = self.driver.upstreams.links().name(Upstream::Registry, self.context.registry());
         let reason = match rejection {
             None => return Ok(true),
             Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",
             Some(Rejection::Object) => {
                 tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
-                self.driver.refute(&self.pin);
+                self.driver.checker().refute(&self.pin);
                 "digest mismatch: the end is held back, and the next request fetches it again"
             }
         };

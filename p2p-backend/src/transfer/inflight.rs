@@ -8,8 +8,8 @@ use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::upstream::UpstreamError;
 use crate::cache::pieces::{Claim, PieceSource};
+use crate::origin::error::UpstreamError;
 
 /// The bytes of a piece that a peer has sent so far.
 pub(super) type Draft = Arc<Mutex<Vec<u8>>>;
@@ -98,8 +98,8 @@ impl InflightPieces {
     }
 
     pub(super) fn interrupt(&mut self, key: Key, draft: &Draft) {
-        let (mut draft, kept) =
-            (draft.lock().unwrap_or_else(PoisonError::into_inner), self.interrupted.entry(key).or_default());
+        let mut draft = draft.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.interrupted.entry(key).or_default();
         if draft.len() > kept.len() {
             *kept = std::mem::take(&mut draft);
         }

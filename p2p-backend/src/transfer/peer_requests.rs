@@ -5,16 +5,17 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::task::AbortHandle;
-
-use super::inflight::Draft;
-use super::{Driver, DriverState, view};
-use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{End, Event, OutgoingId};
 use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, Sum, Summary};
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
+use tokio::task::AbortHandle;
+
+use super::inflight::Draft;
+use super::{Driver, DriverState};
+use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
+use crate::peers::find;
 
 /// Download progress is reported to the scheduler after this many bytes.
 const STEP: usize = 64 << 10;
@@ -35,7 +36,7 @@ pub(super) struct PeerRequest {
     to: Peer,
     task: AbortHandle,
     /// Complete pieces that the scheduler has yet to accept or reject.
-    arrived: HashMap<u32, Arrived>,
+    pub(super) arrived: HashMap<u32, Arrived>,
 }
 
 /// A completely received piece.
@@ -52,12 +53,6 @@ pub(super) struct Arrived {
 impl PeerRequest {
     pub(super) fn cancel(self) {
         self.task.abort();
-    }
-}
-
-impl DriverState {
-    pub(super) fn take_arrived(&mut self, id: OutgoingId, piece: u32) -> Option<Arrived> {
-        self.peer_requests.get_mut(&id)?.arrived.remove(&piece)
     }
 }
 
@@ -83,15 +78,15 @@ struct Receiver {
     coming: Option<PartialPiece>,
 }
 
-impl Driver {
-    pub(super) fn request(
-        self: &Arc<Self>,
-        state: &mut DriverState,
-        outgoing: OutgoingId,
-        to: Peer,
-        request: PieceRequest,
-    ) {
-        let member = self.node().and_then(|node| view::find(&node.table(), &to));
+/// Sends the scheduler's messages to peers.
+#[derive(Debug, Clone)]
+pub(super) struct Requester {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Requester {
+    pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
+        let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
             state.events.push_back(Event::Ended { outgoing, end: End::Refused });
             return;
@@ -99,31 +94,32 @@ impl Driver {
         tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
         let own = self.clone();
         let mut receiver = Receiver {
-            driver: self.clone(),
+            driver: self.driver.clone(),
             outgoing,
             object: request.object,
             size: request.size,
             size_at_peer: None,
             coming: None,
         };
-        let task = self.spawn(async move {
+        let task = self.driver.tasks.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
-            let Some(node) = own.node() else { return };
-            let end = match node.request_with(&member, request.encode().into(), &|| own.connecting(outgoing)).await {
-                Ok(answer) => receiver.receive(answer).await,
-                Err(error) => {
-                    tracing::debug!(%to, %error, "piece request failed");
-                    match error {
-                        RequestError::Status { .. } => End::Declined,
-                        // An overloaded peer looks the same. A dead one refuses the next connection.
-                        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
-                        RequestError::Http(_) => End::Broken,
-                        _ => End::Refused,
+            let Some(node) = own.driver.peers.node() else { return };
+            let end =
+                match node.request_with(&member, request.encode().into(), &|| own.driver.connecting(outgoing)).await {
+                    Ok(answer) => receiver.receive(answer).await,
+                    Err(error) => {
+                        tracing::debug!(%to, %error, "piece request failed");
+                        match error {
+                            RequestError::Status { .. } => End::Declined,
+                            // An overloaded peer looks the same. A dead one refuses the next connection.
+                            RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
+                            RequestError::Http(_) => End::Broken,
+                            _ => End::Refused,
+                        }
                     }
-                }
-            };
+                };
             receiver.end(end);
         });
         state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
@@ -131,16 +127,16 @@ impl Driver {
 
     /// Whether a registry read overlaps the request.
     fn reads(&self, request: &PieceRequest) -> bool {
-        let state = self.state();
+        let state = self.driver.state();
         request
             .mask
             .pieces(request.group)
             .any(|piece| state.reads.values().any(|read| read.covers(request.object, piece)))
     }
 
-    pub(super) async fn report(self: Arc<Self>, to: Peer, report: Report) {
-        let Some(node) = self.node() else { return };
-        let Some(member) = view::find(&node.table(), &to) else { return };
+    pub(super) async fn report(self, to: Peer, report: Report) {
+        let Some(node) = self.driver.peers.node() else { return };
+        let Some(member) = find(&node.table(), &to) else { return };
         match tokio::time::timeout(REPORT_TIMEOUT, node.report(&member, report.encode().into())).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%to, %error, "report failed"),
@@ -149,15 +145,16 @@ impl Driver {
     }
 
     pub(super) fn gossip(&self, summary: &Summary) {
-        let Some(node) = self.node() else { return };
-        self.save_tombstones(&summary.forgotten);
-        node.gossip(self.tombstones.audience(&summary.forgotten), summary.encode().into());
+        let Some(node) = self.driver.peers.node() else { return };
+        self.driver.eraser().save_tombstones(&summary.forgotten);
+        node.gossip(self.driver.tombstones.audience(&summary.forgotten), summary.encode().into());
     }
 }
 
 impl Receiver {
     async fn receive(&mut self, mut answer: Answer) -> End {
-        let (mut records, mut introductions) = (Records::default(), 0);
+        let mut records = Records::default();
+        let mut introductions = 0;
         loop {
             match answer.next().await {
                 Ok(Some(part)) => {
@@ -197,7 +194,7 @@ impl Receiver {
     /// Registers the peers that the next message refers to.
     async fn meet(&mut self, list: &[u8]) {
         self.arrive(None);
-        let Some(node) = self.driver.node() else { return };
+        let Some(node) = self.driver.peers.node() else { return };
         for peer in node.introduce(list).await {
             self.driver.feed(Event::Introduced { outgoing: self.outgoing, peer });
         }
@@ -244,7 +241,8 @@ impl Receiver {
                 coming.left = coming.left.saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
                 if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
                     (coming.reported, coming.reported_at) = (got, Instant::now());
-                    let (piece, got) = (coming.piece, u32::try_from(got).unwrap_or(u32::MAX));
+                    let piece = coming.piece;
+                    let got = u32::try_from(got).unwrap_or(u32::MAX);
                     self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }
             }
@@ -263,7 +261,8 @@ impl Receiver {
     /// Ends the current piece, complete or not.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
         let Some(PartialPiece { piece, draft, hash, left, .. }) = self.coming.take() else { return };
-        let (outgoing, object) = (self.outgoing, self.object);
+        let outgoing = self.outgoing;
+        let object = self.object;
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use nydus_registry::registry::head::{content_range, no_blob};
+use nydus_registry::registry::head::{content_range, length, no_blob};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{ReadEnd, ReadRequest, Upstream};
 use nydus_scheduler::protocol::Sum;
@@ -18,17 +18,17 @@ use tokio_util::sync::CancellationToken;
 use super::authorize::supported;
 use super::context::FetchContext;
 use super::filling::Fill;
-use super::inflight::Entry;
-use super::inflight::Owner;
+use super::inflight::{Entry, Owner};
+use super::sparse::read_sparse;
 use super::storing::READERS_FIRST;
-use super::upstream::{Answer, Call, UpstreamError};
 use super::{Driver, DriverState};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 use crate::origin::Origin;
-use nydus_registry::registry::head::length;
+use crate::origin::error::UpstreamError;
+use crate::upstream::{Answer, Call};
 
 /// Progress is reported to the scheduler after this many bytes.
 const STEP: u64 = 64 << 10;
@@ -76,38 +76,39 @@ pub(super) struct Body {
     buffered: Bytes,
 }
 
-impl Driver {
-    pub(super) fn read(self: &Arc<Self>, state: &mut DriverState, request: ReadRequest) {
-        let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
-        let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
-        let is_reachable = request.upstream == Upstream::Registry
-            || has_mirrors && self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
-        let is_permitted = self.scopes().permits(&access.origin, access.object);
-        let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
-            return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
-        };
-        let mut first = None;
-        for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
-            let theirs = &reader.context;
-            // A token goes only to the repository that its caller named.
-            if theirs.access == access {
-                (context.key, context.credential) = (theirs.key, theirs.credential.clone());
-            }
-            if theirs.hops.len() > context.hops.len() {
-                context.hops.clone_from(&theirs.hops);
-            }
-            (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
-            first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
+pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
+    let id = request.reading;
+    let access = request.access();
+    let piece = request.pieces.start;
+    let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
+    let is_reachable = request.upstream == Upstream::Registry
+        || has_mirrors && driver.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
+    let is_permitted = driver.scopes.permits(&access.origin, access.object);
+    let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
+        return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
+    };
+    let mut first = None;
+    for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
+        let theirs = &reader.context;
+        // A token goes only to the repository that its caller named.
+        if theirs.access == access {
+            (context.key, context.credential) = (theirs.key, theirs.credential.clone());
         }
-        tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
-        let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
-        let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
-        let (prefix, answered) = (resumed.map(|piece| piece.segments()).unwrap_or_default(), CancellationToken::new());
-        let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
-        let transfer =
-            Transfer { driver: self.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
-        state.reads.insert(id, Read { task: self.spawn(transfer.run(first)), request, answered });
+        if theirs.hops.len() > context.hops.len() {
+            context.hops.clone_from(&theirs.hops);
+        }
+        (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
+        first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
     }
+    tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
+    let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
+    let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
+    let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
+    let answered = CancellationToken::new();
+    let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
+    let transfer =
+        Transfer { driver: driver.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
+    state.reads.insert(id, Read { task: driver.tasks.spawn(transfer.run(first)), request, answered });
 }
 
 impl Drop for Transfer {
@@ -119,10 +120,11 @@ impl Drop for Transfer {
 impl Transfer {
     async fn run(self, first: Option<Range<u64>>) {
         let outcome = match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
-            Some((first, memory)) => self.read_sparse(first, memory).await,
+            Some((first, memory)) => read_sparse(&self, first, memory).await,
             None => self.read_in_order().await,
         };
-        let (mut state, id) = (self.driver.state(), self.request.reading);
+        let mut state = self.driver.state();
+        let id = self.request.reading;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
             let end = match &error {
@@ -148,19 +150,22 @@ impl Transfer {
 
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
         let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
-        let (pieces, resumed) = (&self.request.pieces, self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>());
+        let pieces = &self.request.pieces;
+        let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
         let Some((pin, mut body)) = self.open(range, self.request.size).await? else {
             return Ok(ReadEnd::RangesIgnored);
         };
         for piece in pieces.clone().take_while(|piece| u64::from(*piece) < pin.pieces()) {
-            let (extent, mut hash) = (pin.extent(piece.into()), blake3::Hasher::new());
+            let extent = pin.extent(piece.into());
+            let mut hash = blake3::Hasher::new();
             let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
             self.take_over(&pin, piece, prefix).await;
             prefix.iter().for_each(|bytes| _ = hash.update(bytes));
             let start = body.at;
             while body.at < extent.end {
-                let (at, bytes) = (body.at, self.next(&mut body, extent.end).await?);
+                let at = body.at;
+                let bytes = self.next(&mut body, extent.end).await?;
                 if body.at == extent.end {
                     self.reserve_write(piece).await;
                 }
@@ -181,7 +186,8 @@ impl Transfer {
         range: Range<u64>,
         known: Option<u64>,
     ) -> Result<Option<(Pin, Body)>, UpstreamError> {
-        let (driver, &ReadRequest { upstream, object, all, .. }) = (&self.driver, &self.request);
+        let driver = &self.driver;
+        let &ReadRequest { upstream, object, all, .. } = &self.request;
         let range = range.start..range.end.min(known.unwrap_or(u64::MAX));
         let authorizes = self.request.authorizes && !self.answered.is_cancelled();
         let call = Call { range: Some(range.clone()), takes_all: all, size: known, authorizes, ..self.context.call() };
@@ -203,7 +209,7 @@ impl Transfer {
         };
         let stated = stated.map(|size| supported(size, call.registry)).transpose()?;
         let is_trusted =
-            upstream == Upstream::Registry || driver.upstreams.mirrors(true).any(|mirror| mirror == upstream);
+            upstream == Upstream::Registry || driver.upstreams.links().mirrors(true).any(|mirror| mirror == upstream);
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });
         }
@@ -233,16 +239,17 @@ impl Transfer {
             self.driver.feed(Event::RangesIgnored { object: self.request.object });
         }
         let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
-        let (driver, pin) = (self.driver.clone(), pin.clone());
+        let driver = self.driver.clone();
+        let pin = pin.clone();
         // Its readers see their own failures.
-        self.driver.spawn(async move {
-            drop(driver.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
+        self.driver.tasks.spawn(async move {
+            drop(driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
         });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {
         UpstreamError::Invalid {
-            by: self.driver.upstreams.name(self.request.upstream, self.context.registry()).into(),
+            by: self.driver.upstreams.links().name(self.request.upstream, self.context.registry()).into(),
             reason,
         }
     }
@@ -261,7 +268,8 @@ impl Transfer {
 
     /// Makes this read the writer of a piece; none if it is cached or a later read writes it.
     pub(super) async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
-        let (id, key) = (self.request.reading, (pin.digest(), piece));
+        let id = self.request.reading;
+        let key = (pin.digest(), piece);
         while let Some(mut being_stored) = self.claim(pin, piece) {
             being_stored.finished().await;
         }
@@ -282,7 +290,9 @@ impl Transfer {
 
     /// Claims a piece unless a reader has. Returns an earlier copy that has to reach the disk first.
     fn claim(&self, pin: &Pin, piece: u32) -> Option<PieceSubscription> {
-        let (mut state, object, number) = (self.driver.state(), self.request.object, u64::from(piece));
+        let mut state = self.driver.state();
+        let object = self.request.object;
+        let number = u64::from(piece);
         // A stopped read runs on until its next wait, and nothing would release its claim.
         if !state.reads.contains_key(&self.request.reading) || state.inflight.get_mut((object.0, piece)).is_some() {
             return None;
@@ -343,7 +353,8 @@ impl Transfer {
     }
 
     pub(super) fn complete(&self, piece: u32, sum: Sum) {
-        let (mut state, reading) = (self.driver.state(), self.request.reading);
+        let mut state = self.driver.state();
+        let reading = self.request.reading;
         state.reads.entry(reading).and_modify(|read| read.request.pieces.start = piece + 1);
         self.as_writer(&mut state, piece, |entry| {
             entry.claim.inflight().set_sum(sum);
@@ -354,7 +365,7 @@ impl Transfer {
     /// Yields to the readers: hashing and signing a piece take longer than delivering its last bytes.
     async fn let_readers_go_first(&self, came_at_once: bool) {
         // A caller that slept until now wakes up on this processor, which the kernel expects to be free in a moment.
-        if came_at_once && !self.driver.wants_proof() && self.driver.state().uploads.is_empty() {
+        if came_at_once && !self.driver.peers.wants_proof() && self.driver.state().uploads.is_empty() {
             tokio::time::sleep(READERS_FIRST).await;
         } else {
             tokio::task::yield_now().await;

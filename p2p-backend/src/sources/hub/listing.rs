@@ -2,27 +2,29 @@
 
 use std::sync::Arc;
 
-use super::api::{WHOLE, about_tree, revision_of};
-use super::file::object_of;
-use super::route::{Place, Route};
-use super::{COMMIT, ask, tree};
+use nydus_registry::control::collections::MAX_FILES;
+
+use super::api::{about_tree, revision_of};
+use super::{ask, tree};
 use crate::cache::document::Document;
 use crate::origin::Credential;
+use crate::sources::catalog::Listed;
+use crate::sources::endpoint::Endpoint;
 use crate::sources::failure::Failure;
-use crate::sources::listing::Listed;
-use crate::sources::lookup::successful;
-use crate::sources::path;
 use crate::sources::request::Request;
-use crate::sources::source::Source;
-use nydus_registry::control::collections::MAX_FILES;
+use crate::upstream::hub::route::{Place, Route};
+use crate::upstream::hub::{COMMIT, WHOLE, object_of};
+use crate::upstream::source::question::successful;
+use crate::upstream::source::{Source, path};
 
 /// Returns the commit of a revision of `[datasets/]ORG/NAME`, and its files. That grants none of them.
 pub(in crate::sources) async fn list(
-    source: &Arc<Source>,
+    endpoint: &Endpoint,
     repository: &str,
     revision: &str,
     credential: &Credential,
 ) -> Result<(String, Vec<Listed>), Failure> {
+    let source = &endpoint.source;
     let any = format!("{}/resolve/{}/-", path::of_plain(repository), path::encode(revision.as_bytes()));
     let any = path::canonical(&any).ok_or(Failure::Path)?;
     let Route::File(place) = Route::of(&any) else { return Err(Failure::Route) };
@@ -30,10 +32,13 @@ pub(in crate::sources) async fn list(
     let request = Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
     let answer = successful(revision_of(source, &request, place).await?)?;
     let commit = answer.header(COMMIT).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
-    let (root, mut next, mut rows) = (place.root_at(commit), Some(WHOLE.to_owned()), Vec::new());
+    let root = place.root_at(commit);
+    let mut next = Some(WHOLE.to_owned());
+    let mut rows = Vec::new();
     while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
         let question = |credential: &Credential| about_tree(source, root, &query, credential);
-        let (page, before) = (successful(ask(source, &request, question, || async { None }).await?)?, rows.len());
+        let page = successful(ask(source, &request, question, || async { None }).await?)?;
+        let before = rows.len();
         rows.extend(String::from_utf8_lossy(&page.table).lines().map(str::to_owned));
         next = page.header(tree::NEXT).map(str::to_owned);
         if next.is_some() && rows.len() == before {
@@ -43,13 +48,15 @@ pub(in crate::sources) async fn list(
     let mut files = Vec::new();
     for row in &rows {
         let [name, hash, size] = row.splitn(3, '\t').collect::<Vec<_>>()[..] else { continue };
-        let (path, locator) = (path::decode(name), Place { path: name, ..root }.locator());
+        let path = path::decode(name);
+        let locator = Place { path: name, ..root }.locator();
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
-            None => {
-                source.admit(&locator, credential, false).await.map(|(context, size)| (context.access.object, size))?
-            }
+            None => endpoint
+                .admit(&locator, credential, false)
+                .await
+                .map(|(context, size)| (context.access.object, size))?,
         };
         files.push(Listed { path, size, object, locator });
     }

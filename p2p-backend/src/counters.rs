@@ -1,0 +1,227 @@
+//! The mirror's metrics. Every name begins with `nydus_p2p_`.
+
+use std::fmt::Write;
+
+use nydus_scheduler::ReadCause;
+use nydus_scheduler::port::Incident;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
+
+/// Labels: request kind and response status.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct ResponseLabels {
+    pub(crate) kind: &'static str,
+    pub(crate) code: u16,
+}
+
+/// Label: the source of bytes or responses.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct SourceLabel {
+    pub(crate) source: &'static str,
+}
+
+/// Label: the name of a configured source.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct NameLabel {
+    name: String,
+}
+
+impl NameLabel {
+    pub(crate) fn new(name: &str) -> Self {
+        Self { name: name.to_owned() }
+    }
+}
+
+/// Labels: the name of a source, and where a document of it came from.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct DocumentLabels {
+    pub(crate) name: String,
+    pub(crate) from: &'static str,
+}
+
+/// Label: the result of an authorization check.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct CheckLabel {
+    pub(crate) result: &'static str,
+}
+
+/// Label: a scheduler incident.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct IncidentLabel {
+    pub(crate) event: &'static str,
+}
+
+/// Label: why the registry was read.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CauseLabel {
+    cause: &'static str,
+}
+
+/// The counters, and the registry that prints them.
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    registry: Registry,
+    pub(crate) requests: Family<ResponseLabels, Counter>,
+    pub(crate) served: Counter,
+    pub(crate) bytes: Family<SourceLabel, Counter>,
+    pub(crate) upstream_requests: Family<SourceLabel, Counter>,
+    pub(crate) upstream_errors: Family<SourceLabel, Counter>,
+    pub(crate) joins: Counter,
+    pub(crate) evictions: Counter,
+    pub(crate) evicted: Counter,
+    pub(crate) refetched: Counter,
+    pub(crate) allocated: Gauge,
+    pub(crate) blobs: Gauge,
+    pub(crate) finished: Counter,
+    pub(crate) digest_mismatches: Counter,
+    pub(crate) uncached: Counter,
+    pub(crate) incomplete: Gauge,
+    pub(crate) disk_usage: Gauge,
+    pub(crate) offloaded: Gauge,
+    pub(crate) checks: Family<CheckLabel, Counter>,
+    pub(crate) members: Gauge,
+    pub(crate) decisions: Family<IncidentLabel, Counter>,
+    registry_pieces: Family<CauseLabel, Counter>,
+    pub(crate) quarantines: Counter,
+    pub(crate) to_peers: Counter,
+    pub(crate) bypasses: Counter,
+    pub(crate) fetched: Family<NameLabel, Counter>,
+    pub(crate) served_by_source: Family<NameLabel, Counter>,
+    pub(crate) documents: Family<DocumentLabels, Counter>,
+}
+
+impl Metrics {
+    pub(crate) fn new() -> Self {
+        let mut registry = Registry::with_prefix("nydus_p2p");
+        let mut made = Self::default();
+        registry.register("requests", "Requests answered, by kind and status", made.requests.clone());
+        registry.register_with_unit("served", "Bytes of bodies sent to callers", Unit::Bytes, made.served.clone());
+        registry.register_with_unit(
+            "source",
+            "Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)",
+            Unit::Bytes,
+            made.bytes.clone(),
+        );
+        registry.register("upstream_requests", "Requests sent upstream", made.upstream_requests.clone());
+        registry.register("upstream_errors", "Requests upstream that failed or broke", made.upstream_errors.clone());
+        registry.register("joins", "Times a caller joined a piece in flight", made.joins.clone());
+        registry.register("evictions", "Blobs whose last piece was evicted", made.evictions.clone());
+        registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, made.evicted.clone());
+        let help = "Bytes of pieces that were fetched again after their eviction";
+        registry.register_with_unit("refetched", help, Unit::Bytes, made.refetched.clone());
+        let help = "Bytes that data_dir takes on the disk, which the limits apply to";
+        registry.register_with_unit("disk_allocated", help, Unit::Bytes, made.allocated.clone());
+        registry.register("blobs", "Blobs of which something is cached", made.blobs.clone());
+        registry.register("finished_blobs", "Blobs that are complete and matched their sha256", made.finished.clone());
+        for name in ["digest_mismatch_blobs", "refuted_blobs"] {
+            registry.register(name, "Complete blobs dropped after a digest mismatch", made.digest_mismatches.clone());
+        }
+        for name in ["uncached_pieces", "unkept_pieces"] {
+            registry.register(name, "Pieces served but not cached: no space, or a disk error", made.uncached.clone());
+        }
+        registry.register(
+            "incomplete_pieces",
+            "Pieces in memory of which only ranges were read so far",
+            made.incomplete.clone(),
+        );
+        registry.register_with_unit("disk_usage", "Bytes of cached pieces", Unit::Bytes, made.disk_usage.clone());
+        let help = "Bytes of cached pieces that are read from nydusd's cache, and take no space here";
+        registry.register_with_unit("offloaded", help, Unit::Bytes, made.offloaded.clone());
+        registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
+        registry.register("swarm_members", "Ready members, this node included", made.members.clone());
+        registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());
+        registry.register(
+            "registry_pieces",
+            "Pieces that registries began to send, by cause",
+            made.registry_pieces.clone(),
+        );
+        registry.register("swarm_quarantines", "Peers put in quarantine", made.quarantines.clone());
+        registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, made.to_peers.clone());
+        registry.register(
+            "bypassed_repositories",
+            "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
+            made.bypasses.clone(),
+        );
+        registry.register_with_unit(
+            "sources_fetched",
+            "Bytes received from each source",
+            Unit::Bytes,
+            made.fetched.clone(),
+        );
+        let help = "Bytes of each source's files sent to callers";
+        registry.register_with_unit("sources_served", help, Unit::Bytes, made.served_by_source.clone());
+        let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
+        registry.register("sources_documents", help, made.documents.clone());
+        made.registry = registry;
+        made
+    }
+
+    pub(crate) fn count_incident(&self, incident: Incident) {
+        let names: &[&str] = match incident {
+            Incident::Hedge => &["hedge"],
+            Incident::Silent => &["silent"],
+            Incident::RegistryFallback => &["registry_fallback", "alone"],
+            Incident::Referral => &["referral"],
+            Incident::Lease => &["lease"],
+        };
+        names.iter().for_each(|event| _ = self.decisions.get_or_create(&IncidentLabel { event }).inc());
+    }
+
+    pub(crate) fn set_registry_pieces(&self, cause: ReadCause, total: u64) {
+        let cause = match cause {
+            ReadCause::Home => "home",
+            ReadCause::Lease => "lease",
+            ReadCause::Takeover => "takeover",
+            ReadCause::Fallback => "fallback",
+            ReadCause::Proof => "proof",
+            ReadCause::Relay => "relay",
+            _ => "alone",
+        };
+        let counter = self.registry_pieces.get_or_create(&CauseLabel { cause });
+        counter.inc_by(total.saturating_sub(counter.get()));
+    }
+
+    /// Counts bytes accepted from peers.
+    pub(crate) fn count_peers(&self, bytes: u64) {
+        self.bytes.get_or_create(&SourceLabel { source: "peer" }).inc_by(bytes);
+    }
+
+    /// Encodes all metrics as OpenMetrics text.
+    pub(crate) fn text(&self) -> String {
+        let mut text = String::new();
+        if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {
+            // Writing into a String does not fail; a metric that cannot be encoded would be a bug.
+            let _ = writeln!(text, "# could not encode");
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_have_prefix_help_and_docs() {
+        let metrics = Metrics::new();
+        metrics.requests.get_or_create(&ResponseLabels { kind: "blob", code: 206 }).inc();
+        metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(5);
+        let text = metrics.text();
+        assert!(text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"), "{text}");
+        assert!(text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"), "{text}");
+        assert!(text.contains("nydus_p2p_disk_usage_bytes 0"), "{text}");
+        let document = include_str!("../../docs/reference/metrics.md");
+        let types = text.lines().filter(|line| line.starts_with("# TYPE"));
+        for line in types {
+            let name = line.split(' ').nth(2).unwrap();
+            assert!(name.starts_with("nydus_p2p_"), "{name}");
+            assert!(text.contains(&format!("# HELP {name} ")), "{name}");
+            let counted = if line.ends_with(" counter") { "_total" } else { "" };
+            let row = format!("| `{name}{counted}");
+            assert!(document.lines().any(|line| line.starts_with(&row)), "{name} is not in docs/reference/metrics.md");
+        }
+    }
+}

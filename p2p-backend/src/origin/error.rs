@@ -1,0 +1,171 @@
+//! Upstream errors.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use nydus_registry::http::HttpError;
+use nydus_registry::registry::{Refusal, RegistryError};
+
+/// The body of an upstream's error response.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ErrorBody {
+    /// The `errors` array of the registry protocol.
+    Errors(serde_json::Value),
+    /// One line of plain text.
+    Text(String),
+}
+
+/// Why an upstream request failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum UpstreamError {
+    /// Access denied, or not found.
+    #[error("{by} returned {status}")]
+    Refused { by: String, status: StatusCode, challenges: Vec<HeaderValue>, body: Bytes },
+    /// Rate-limited.
+    #[error("{by} returned 429")]
+    Busy { by: String, retry_after: Option<Duration>, body: Bytes },
+    /// A server error.
+    #[error("{by} returned {status}")]
+    Broken { by: String, status: StatusCode, body: Bytes },
+    /// The connection failed or was lost.
+    #[error("{by}: {source}")]
+    Unreachable { by: String, source: HttpError },
+    #[error("{by} timed out: sent nothing for {limit:?}")]
+    Silent { by: String, limit: Duration },
+    /// A malformed or unexpected response.
+    #[error("{by}: {reason}")]
+    Invalid { by: String, reason: String },
+    #[error("{by}: response has no blob size")]
+    Unsized { by: String },
+    #[error(
+        "registry `{by}` is not configured on this mirror, and `*` covers only HTTPS to public addresses without a proxy, \
+         also after a redirect; add a [[registry]] entry with this name"
+    )]
+    Unlisted { by: String },
+    /// A mirror requests a piece that this node is fetching from a mirror: waiting could deadlock.
+    #[error("the piece is in flight from another mirror; waiting for it could deadlock")]
+    Entangled,
+}
+
+impl UpstreamError {
+    /// Classifies `error` from the upstream named `by`.
+    pub(crate) fn of(by: &str, error: RegistryError) -> Self {
+        let by = by.to_owned();
+        match error {
+            RegistryError::Refused(refusal) => match refusal.status.as_u16() {
+                429 => Self::Busy { by, retry_after: refusal.retry_after, body: refusal.body },
+                400..500 => {
+                    let Refusal { status, challenges, body, .. } = *refusal;
+                    Self::Refused { by, status, challenges, body }
+                }
+                500.. => Self::Broken { by, status: refusal.status, body: refusal.body },
+                _ => Self::Invalid { by, reason: refusal.to_string() },
+            },
+            RegistryError::Http(HttpError::Silent { limit, .. } | HttpError::Stalled { limit, .. }) => {
+                Self::Silent { by, limit }
+            }
+            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid { by, reason: error.to_string() },
+            RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
+            RegistryError::Http(source) => Self::Unreachable { by, source },
+            RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
+                Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
+            }
+            // Tokens are requested with the lent account, so a failure is not the caller's.
+            error @ RegistryError::Token { .. } => {
+                Self::Invalid { by, reason: format!("{error}; check its [registry.lend]") }
+            }
+            other => Self::Invalid { by, reason: other.to_string() },
+        }
+    }
+
+    /// Returns the upstream's own error message.
+    pub(crate) fn error_body(&self) -> Option<ErrorBody> {
+        let (Self::Refused { body, .. } | Self::Busy { body, .. } | Self::Broken { body, .. }) = self else {
+            return None;
+        };
+        if let Ok(mut answer) = serde_json::from_slice::<serde_json::Value>(body) {
+            let errors = answer.get_mut("errors").map(serde_json::Value::take);
+            return errors.filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty())).map(ErrorBody::Errors);
+        }
+        // Keep one line of text, but no markup.
+        let text = String::from_utf8_lossy(body);
+        let line = text.lines().next().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('<'))?;
+        Some(ErrorBody::Text(line.chars().take(400).collect()))
+    }
+
+    /// Whether it concerns the caller or the resource rather than the upstream's health.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self, Self::Refused { .. })
+    }
+
+    /// Whether it is a timeout, which used up the caller's time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Silent { .. } | Self::Unreachable { source: HttpError::Connect { slow: true, .. }, .. })
+    }
+
+    /// Whether it concerns the upstream's health, so that an operator can act.
+    pub(crate) fn is_upstream_fault(&self) -> bool {
+        !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Entangled)
+    }
+
+    /// Whether the upstream is unreachable or timed out.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Silent { .. })
+    }
+
+    /// Returns the suggested fix; begins with `; ` or is empty.
+    pub(crate) fn advice(&self) -> &'static str {
+        match self {
+            Self::Unreachable { source: HttpError::Untrusted { .. }, .. } => {
+                "; add its CA certificate to its `ca_files`"
+            }
+            Self::Unreachable { source: HttpError::Connect { proxy: Some(_), .. }, .. } => {
+                "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through"
+            }
+            Self::Unreachable { .. } => "; check its `url`, DNS and that it is running",
+            Self::Silent { .. } => "; it accepts connections but does not answer: check its load and the network",
+            Self::Broken { .. } => "; see its own log",
+            _ => "",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_normal_but_certificate_errors_warn() {
+        let by = String::from("r.example");
+        let refused = UpstreamError::Refused {
+            by: by.clone(),
+            status: StatusCode::UNAUTHORIZED,
+            challenges: vec![],
+            body: Bytes::new(),
+        };
+        assert!(!refused.is_upstream_fault());
+        let source = HttpError::Untrusted { host: by.clone(), reason: "UnknownIssuer".into() };
+        let wrong = UpstreamError::Unreachable { by, source };
+        assert!(wrong.is_upstream_fault() && wrong.advice().contains("ca_files"));
+    }
+
+    #[test]
+    fn registry_message_is_kept() {
+        let error_body = |body: &'static str| {
+            let by = "r.example".to_owned();
+            let status = StatusCode::BAD_GATEWAY;
+            UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.error_body()
+        };
+        let errors = r#"[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]"#;
+        let errors: serde_json::Value = serde_json::from_str(errors).unwrap();
+        assert_eq!(
+            error_body(r#"{"errors":[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]}"#),
+            Some(ErrorBody::Errors(errors))
+        );
+        assert_eq!(error_body("toomanyrequests: wait\nmore"), Some(ErrorBody::Text("toomanyrequests: wait".into())));
+        for nothing in ["", "<html>", "{}", r#"{"errors":[]}"#] {
+            assert_eq!(error_body(nothing), None, "{nothing}");
+        }
+    }
+}

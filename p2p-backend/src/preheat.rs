@@ -1,0 +1,322 @@
+//! Brings a collection onto many nodes.
+//!
+//! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
+//! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
+
+pub(crate) mod order;
+mod pause;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
+use nydus_scheduler::grid::PIECE;
+use tokio::sync::watch;
+
+use crate::cache::lock;
+use crate::cluster::member::{Member, Standing};
+use crate::collections::address::Address;
+use crate::collections::artifact::Platform;
+use crate::collections::lister::Lister;
+use crate::collections::listing::{File, Listing, Shape};
+use crate::collections::reading::Reader;
+use crate::collections::{Caller, Collections, Error};
+use crate::origin::Origin;
+use crate::peers::{Peers, Unanswered, host_name};
+use crate::proxy::Proxy;
+use crate::services::Services;
+use crate::sources::catalog::Catalog;
+use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
+use pause::Pause;
+
+/// Orders that a node has at once: one would leave its link idle between them.
+const IN_FLIGHT: usize = 2;
+/// Attempts of an order.
+const TRIES: u32 = 4;
+/// Between them.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_ANSWER: usize = 4096;
+/// Without progress the origin is asked at this interval. The download path cannot tell: its prefetch waits minutes for an origin that
+/// is only slow.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(3);
+/// After so many failures in a row the preheat ends.
+const OUTAGE_FAILURES: u32 = 6;
+/// For a node that has just started to find its cluster.
+const JOINING: Duration = Duration::from_secs(30);
+
+/// The state that the caller is shown.
+pub(crate) type Shown = Arc<Mutex<Report>>;
+
+struct Run<'r> {
+    preheater: &'r Preheater,
+    orders: Vec<Order>,
+    /// The number of orders that this node has carried out; none after its failure.
+    read: watch::Sender<Option<usize>>,
+    report: &'r Shown,
+    pause: Pause,
+}
+
+/// An empty order, which finds the nodes that cannot take part; then the pieces; then the confirmations.
+fn orders(listing: &Listing) -> Vec<Order> {
+    let part =
+        |file: &File, pieces| Part { digest: file.object.0.0, size: file.size, origin: file.origin.clone(), pieces };
+    let pieces = listing.distinct().flat_map(|file| {
+        let all = file.size.div_ceil(PIECE);
+        let step = MAX_BYTES / PIECE;
+        (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
+    });
+    let empty = Order { total: listing.size(), parts: Vec::new() };
+    let mut orders = vec![empty.clone()];
+    for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
+        let takes = |order: &&mut Order| {
+            order.parts.last().is_some_and(|last| last.pieces.is_some() == part.pieces.is_some())
+                && order.parts.len() < MAX_PARTS
+                && order.bytes() + part.bytes() <= MAX_BYTES
+        };
+        match orders.last_mut().filter(takes) {
+            Some(order) => order.parts.push(part),
+            None => orders.push(Order { parts: vec![part], ..empty.clone() }),
+        }
+    }
+    orders
+}
+
+/// Leads preheats.
+#[derive(Debug)]
+pub(crate) struct Preheater {
+    peers: Arc<Peers>,
+    lister: Arc<Lister>,
+    reader: Arc<Reader>,
+    proxy: Arc<Proxy>,
+    catalog: Arc<Catalog>,
+    worker: Arc<Worker>,
+}
+
+impl Preheater {
+    pub(crate) fn new(
+        services: &Services,
+        collections: &Collections,
+        proxy: &Arc<Proxy>,
+        catalog: &Arc<Catalog>,
+        worker: &Arc<Worker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            peers: services.peers.clone(),
+            lister: collections.lister.clone(),
+            reader: collections.reader.clone(),
+            proxy: proxy.clone(),
+            catalog: catalog.clone(),
+            worker: worker.clone(),
+        })
+    }
+
+    /// Ends when every node has succeeded or failed. Fails only if nothing could begin.
+    pub(crate) async fn preheat(
+        self: &Arc<Self>,
+        asked: &Preheat,
+        mut caller: Caller,
+        report: &Shown,
+    ) -> Result<Report, Error> {
+        caller.platform = asked.platform.as_deref().map(Platform::parse).transpose()?;
+        let listing = self.lister.resolve(&asked.url, &mut caller).await?;
+        if let Address::Put { .. } = listing.address {
+            return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
+        }
+        for file in listing.distinct() {
+            if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
+                self.catalog.note_name(name, locator, file.object, file.size);
+            }
+        }
+        if let Address::Artifact { registry, repository, revision } = &listing.address {
+            self.proxy.publish_if_public(registry, repository, revision);
+        }
+        self.peers.await_joining(JOINING).await;
+        let (own, mut others) = self.peers.members();
+        let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
+        let counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
+        let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
+        others.retain(|member| is_in_zone(&member.zone) && member.standing != Standing::Leaving);
+        if others.is_empty() && !counts {
+            let zone = asked.zone.as_deref().unwrap_or_default();
+            return Err(Error::Invalid(format!("no node is in the zone {zone:?}; the cluster has {zones:?}")));
+        }
+        // In an order that a repetition finds again, and that differs between collections.
+        let id = listing.id();
+        others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
+        let wanted = asked.nodes.map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
+        let address = own.map(|own| own.address.to_string()).unwrap_or_default();
+        let nodes = vec![NodeReport { name: host_name(), address, counts, done: 0, state: State::Running }];
+        *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
+
+        let read = watch::Sender::new(Some(0));
+        let pause = Pause::default();
+        let run = Run { preheater: self, orders: orders(&listing), read, report, pause };
+        let places = others.len().min(wanted - usize::from(counts));
+        let others = Mutex::new(others);
+        let followers = join_all((0..places).map(|_| run.fill_place(&others)));
+        let (read, _) = tokio::select! {
+            done = join(run.read(&listing, &caller), followers) => done,
+            never = run.pause.control() => match never {},
+            never = run.pause.watch(|known| self.worker.watch_demand(known)) => match never {},
+        };
+        read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
+        let mut report = lock(report).clone();
+        if listing.shape == (Shape::Layers { bootstrap: None }) {
+            report.plain_blobs = listing.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
+        }
+        let complete = report.complete();
+        let url = &report.url;
+        tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
+        Ok(report)
+    }
+}
+
+/// Repeats an attempt that fails.
+async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F) -> Result<(), State> {
+    for _ in 1..TRIES {
+        match attempt().await {
+            Err(State::Failed(_)) => tokio::time::sleep(RETRY_PAUSE).await,
+            outcome => return outcome,
+        }
+    }
+    attempt().await
+}
+
+impl Run<'_> {
+    /// Has the node with this position in the report carry out all orders. `done` is told how many it has.
+    async fn follow<F: Future<Output = Result<(), State>>>(
+        &self,
+        node: usize,
+        attempt: impl Fn(usize) -> F,
+        done: impl Fn(usize),
+    ) -> State {
+        let fetches = |at: &usize| self.orders[*at].parts.first().is_none_or(|part| part.pieces.is_some());
+        let attempt = &attempt;
+        let all = self.orders.len();
+        let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
+        let mut state = State::Complete;
+        for phase in [0..1, 1..confirmations, confirmations..all] {
+            let carry_out = |at: usize| async move {
+                let work = || persist(move || attempt(at));
+                // After a pause the hash of a confirmation would start over.
+                let can_pause = (1..confirmations).contains(&at);
+                if can_pause { self.pause.around(work).await } else { work().await }.map(|()| at)
+            };
+            let orders = futures::stream::iter(phase).map(carry_out);
+            let note = |at: usize| {
+                lock(self.report).nodes[node].done += self.orders[at].bytes();
+                done(at + 1);
+                std::future::ready(Ok(()))
+            };
+            if let Err(failed) = orders.buffered(IN_FLIGHT).try_for_each(note).await {
+                state = failed;
+                break;
+            }
+        }
+        lock(self.report).nodes[node].state = state.clone();
+        state
+    }
+
+    async fn read(&self, listing: &Listing, caller: &Caller) -> Result<(), String> {
+        let own = self.preheater;
+        // For each part again, because tokens expire.
+        let admit = |part: Part| async move {
+            let file = listing.find(part.object()).ok_or("a file has left the listing")?;
+            own.reader
+                .admit(file, caller)
+                .await
+                .map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
+        };
+        let attempt = |at: usize| async move {
+            own.worker.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
+        };
+        let state = tokio::select! {
+            state = self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))) => state,
+            why = self.await_outage(listing, caller) => State::Failed(format!("{why}; repeat the command when its origin is back")),
+        };
+        match state {
+            State::Failed(why) => {
+                self.read.send_replace(None);
+                Err(why)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the cause when this node makes no progress, and the origin keeps failing.
+    async fn await_outage(&self, listing: &Listing, caller: &Caller) -> Error {
+        let mut last = None;
+        let mut failures = 0;
+        loop {
+            tokio::time::sleep(OUTAGE_INTERVAL).await;
+            let done = *self.read.borrow();
+            let is_stalled = std::mem::replace(&mut last, done) == done;
+            let part = done
+                .and_then(|at| self.orders.get(at)?.parts.first())
+                .filter(|part| is_stalled && part.pieces.is_some());
+            let outcome = match part.and_then(|part| listing.find(part.object())) {
+                Some(file) => self.preheater.reader.confirm(file, caller).await,
+                None => Ok(()),
+            };
+            failures = if outcome.is_ok() { 0 } else { failures + 1 };
+            if let Some(error) = outcome.err().filter(|_| failures == OUTAGE_FAILURES) {
+                return error;
+            }
+        }
+    }
+
+    /// Brings the collection onto one of the candidates. One that fails is replaced.
+    async fn fill_place(&self, candidates: &Mutex<Vec<Member>>) {
+        let next = || lock(candidates).pop();
+        while let Some(member) = next() {
+            let node = {
+                let nodes = &mut lock(self.report).nodes;
+                let address = member.address.to_string();
+                nodes.push(NodeReport { name: String::new(), address, counts: true, done: 0, state: State::Running });
+                nodes.len() - 1
+            };
+            let mut read = self.read.subscribe();
+            let has_failed = async move { read.wait_for(Option::is_none).await.is_ok() };
+            tokio::select! {
+                state = self.follow(node, |at| self.send(node, &member, at), drop) => if state == State::Complete { return },
+                _ = has_failed => return,
+                never = self.pause.watch(|known| self.watch_demand(&member, known)) => match never {},
+            }
+        }
+    }
+
+    /// A member that does not answer has none; its orders report why.
+    async fn watch_demand(&self, member: &Member, known: bool) -> bool {
+        let request = vec![u8::from(known)].into();
+        let answer = self.preheater.peers.ask_member(member, DEMAND, request, 1).await;
+        if answer.is_err() {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        answer.is_ok_and(|answer| *answer == [1])
+    }
+
+    async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {
+        let failed = |why: &str| State::Failed(why.to_owned());
+        // The first order fetches nothing.
+        if self.read.subscribe().wait_for(|read| at == 0 || *read > Some(at)).await.is_err() {
+            return Err(failed("the preheat has ended"));
+        }
+        let order =
+            serde_json::to_vec(&self.orders[at].clone().unscoped()).map_err(|error| failed(&error.to_string()))?;
+        let asked = self.preheater.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
+        let answer = match tokio::time::timeout(TIMEOUT, asked).await {
+            Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,
+            Ok(Err(Unanswered::Older)) => return Err(State::Unsupported),
+            Ok(Err(error)) => return Err(failed(&format!("it {error}"))),
+            Err(_) => return Err(failed("it does not finish a request")),
+        };
+        let Answer { name, failure } = answer;
+        lock(self.report).nodes[node].name = name;
+        failure.map_or(Ok(()), |why| Err(State::Failed(why)))
+    }
+}

@@ -1,0 +1,263 @@
+//! A node's part in a preheat: it fetches the pieces that another member names.
+//!
+//! Each order is answered when it is done, so nothing outlasts the member's interest. The pieces are wanted without a credential, and
+//! no grant is recorded: a caller of this node is checked as if they were not here.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_registry::space::Size;
+use nydus_scheduler::grid::{MAX_PIECES, PIECE};
+use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::wire::MAX_ORIGIN;
+use nydus_scheduler::{Access, Object, Peer};
+use serde::{Deserialize, Serialize};
+
+use crate::cache::store::Store;
+use crate::cluster::{DocumentRequest, PeerRoute};
+use crate::names::Names;
+use crate::origin::{Origin, split_hash};
+use crate::peers::host_name;
+use crate::scope;
+use crate::scope::Scopes;
+use crate::services::Services;
+use crate::transfer::Driver;
+use crate::transfer::context::FetchContext;
+use crate::transfer::filling::Fill;
+use crate::upstream::Upstreams;
+
+pub(crate) const ORDER: PeerRoute = DocumentRequest::Preheat.route();
+/// One byte each way: whether the receiver's readers wait for pieces.
+pub(crate) const DEMAND: PeerRoute = DocumentRequest::Demand.route();
+
+/// Of one order: its blobs, and the bytes that it has fetched.
+pub(crate) const MAX_PARTS: usize = 64;
+pub(crate) const MAX_BYTES: u64 = 8 * PIECE;
+/// Parts that are fetched at once.
+const CONCURRENCY: usize = 8;
+/// How often a watch looks at the demand, how long that must be absent to have ended, and when a watch ends without a change.
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+const QUIET: Duration = Duration::from_millis(300);
+const WATCH_TIME: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Order {
+    /// Bytes of the whole preheat, for which the cache must have room.
+    pub(crate) total: u64,
+    pub(crate) parts: Vec<Part>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Part {
+    pub(crate) digest: [u8; 32],
+    pub(crate) size: u64,
+    pub(crate) origin: String,
+    /// None: confirm that all of the blob is cached, and matches its hash.
+    pub(crate) pieces: Option<Range<u64>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    pub(crate) name: String,
+    pub(crate) failure: Option<String>,
+}
+
+impl Part {
+    pub(crate) fn object(&self) -> Object {
+        Object(nydus_rafs::Digest(self.digest))
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.pieces.as_ref().map_or(0, |pieces| self.size.min(pieces.end * PIECE) - pieces.start * PIECE)
+    }
+}
+
+impl Order {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let order: Self = serde_json::from_slice(bytes).ok()?;
+        let is_valid = |part: &Part| {
+            (1..=u64::from(MAX_PIECES) * PIECE).contains(&part.size)
+                && part.origin.len() <= MAX_ORIGIN
+                && part.pieces.as_ref().is_none_or(|it| it.start < it.end && it.end <= part.size.div_ceil(PIECE))
+        };
+        let is_valid = order.parts.len() <= MAX_PARTS && order.parts.iter().all(is_valid);
+        (is_valid && order.bytes() <= MAX_BYTES).then_some(order)
+    }
+
+    /// An order travels with the digests that its origins state, and each node applies its own scopes.
+    pub(crate) fn unscoped(mut self) -> Self {
+        for part in &mut self.parts {
+            part.digest = scope::stated(&part.origin, part.object()).0;
+            part.origin = split_hash(&part.origin).0.to_owned();
+        }
+        self
+    }
+
+    fn scoped(mut self, scopes: &Scopes) -> Self {
+        for part in &mut self.parts {
+            let access = scopes.access(split_hash(&part.origin).0, part.object());
+            part.digest = access.object.0.0;
+            part.origin = access.origin.to_string();
+        }
+        self
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.parts.iter().map(Part::bytes).sum()
+    }
+}
+
+/// Carries out orders: those of this node, and those of other members.
+#[derive(Debug)]
+pub(crate) struct Worker {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    names: Arc<Names>,
+    scopes: Arc<Scopes>,
+}
+
+impl Worker {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            names: services.names.clone(),
+            scopes: services.scopes.clone(),
+        })
+    }
+
+    /// Answers [`DEMAND`].
+    pub(crate) async fn answer_demand(self: Arc<Self>, _: Peer, body: Bytes) -> Option<Bytes> {
+        let has_demand = self.watch_demand(*body == [1]).await;
+        Some(vec![u8::from(has_demand)].into())
+    }
+
+    /// Answers [`ORDER`].
+    pub(crate) async fn answer_order(self: Arc<Self>, from: Peer, body: Bytes) -> Option<Bytes> {
+        let outcome = match Order::decode(&body) {
+            Some(order) => self.carry_out(order.scoped(&self.scopes), |part| self.clone().accept(from, part)).await,
+            None => Err("it does not understand the request; check that both run the same release".into()),
+        };
+        serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
+    }
+
+    /// Returns whether readers of this node are waiting for pieces, once that is no longer `known`.
+    pub(crate) async fn watch_demand(&self, known: bool) -> bool {
+        let begin = Instant::now();
+        let mut seen = Instant::now();
+        while begin.elapsed() < WATCH_TIME {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let has_demand = self.driver.has_demand();
+            match (has_demand, known) {
+                (true, true) => seen = Instant::now(),
+                (true, false) => return true,
+                (false, true) if seen.elapsed() >= QUIET => return false,
+                (false, _) => {}
+            }
+        }
+        known
+    }
+
+    /// The size stays the member's claim until the origin or the blob's hash confirms it.
+    async fn accept(self: Arc<Self>, from: Peer, part: Part) -> Result<FetchContext, String> {
+        let access = Access { caller: None, object: part.object(), origin: part.origin.as_str().into() };
+        let context = FetchContext::new(access).ok_or("the origin of a blob is malformed")?;
+        self.driver.wake(context.digest()).await;
+        if self.driver.claim_size(from, part.object(), part.size) != Some(part.size) {
+            return Err(format!("it knows sha256:{} with another size", context.digest()));
+        }
+        if let Origin::Registry { .. } = Origin::parse(&part.origin) {
+            self.names.note_blob(&context.access, part.size);
+        }
+        Ok(context)
+    }
+
+    /// `admit` gives the context in which a part is read.
+    pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
+        self: &Arc<Self>,
+        Order { total, parts }: Order,
+        admit: impl Fn(Part) -> F,
+    ) -> Result<(), String> {
+        if !self.store.fits(total) {
+            let total = Size(total);
+            let room = Size(self.store.room());
+            return Err(format!("no room for {total} in a cache of {room}; raise `quota`, or free space on its disk"));
+        }
+        let take = |part: Part| {
+            let own = self.clone();
+            let context = part.pieces.is_some().then(|| admit(part.clone()));
+            async move {
+                match context {
+                    Some(context) => own.take(&part, context.await?).await,
+                    None => own.confirm(&part).await,
+                }
+            }
+        };
+        futures::stream::iter(parts).map(take).buffer_unordered(CONCURRENCY).try_collect().await
+    }
+
+    async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
+        // As for nydusd, attested pieces suffice: the hash of the whole follows.
+        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
+        let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
+        pin.note_stated(context.stated());
+        let pieces = part.pieces.clone().unwrap_or_default();
+        let limit = self.upstreams.whole_blob();
+        // What is cached already must not make room for the rest.
+        pieces.clone().for_each(|piece| pin.touch(piece));
+        match tokio::time::timeout(
+            limit * 2,
+            self.driver.filler().fill_range(&pin, &context, pieces, Fill::Awaited, || true),
+        )
+        .await
+        {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(Some(error))) => Err(error.to_string()),
+            Ok(Err(None)) => Err("a piece could not be cached; check its quota, free space and disk".into()),
+            Err(_) => Err(format!("no source has sent {} within {:?}", Size(part.bytes()), limit * 2)),
+        }
+    }
+
+    async fn confirm(self: &Arc<Self>, part: &Part) -> Result<(), String> {
+        let digest = part.object().0;
+        self.driver.wake(digest).await;
+        match self.store.held(&digest) {
+            Some(pin) if self.driver.checker().is_whole(&pin).await => Ok(()),
+            _ => Err(format!(
+                "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn orders_are_bounded() {
+        let bytes = |size: u64, [start, end]: [u64; 2], parts| {
+            let part =
+                json!({"digest": vec![0; 32], "size": size, "origin": "r/a", "pieces": {"start": start, "end": end}});
+            Order::decode(json!({"total": 1, "parts": vec![part; parts]}).to_string().as_bytes()).map(|it| it.bytes())
+        };
+        assert_eq!(bytes(PIECE + 5, [1, 2], 2), Some(10));
+        for (size, pieces, parts) in [
+            (0, [0, 1], 1),
+            (u64::MAX, [0, 1], 1),
+            (5, [1, 0], 1),
+            (5, [0, u64::MAX], 1),
+            (9 * PIECE, [0, 9], 1),
+            (5, [0, 1], MAX_PARTS + 1),
+        ] {
+            assert_eq!(bytes(size, pieces, parts), None, "{size} {pieces:?} {parts}");
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The configuration of `nydus-p2p`: one TOML file, then flags.
+//!
+//! An unknown key is an error: a misspelt quota must not be found when the disk is full. The rest of the mirror parses no
+//! configuration text, and knows only [`Settings`].
+
+pub(crate) mod dragonfly;
+pub(crate) mod proxy;
+mod released;
+pub(crate) mod source;
+pub(crate) mod warnings;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nydus_registry::registry::WHOLE_BLOB;
+use nydus_registry::space::{Limits, Share, Size};
+use nydus_registry::text::{from_toml, without_userinfo};
+use serde::{Deserialize, Deserializer};
+
+use crate::cluster;
+use crate::origin::{Origin, PUT_SOURCE};
+use crate::quantity::duration;
+use proxy::ProxyConfig;
+use source::SourceConfig;
+
+pub use released::{
+    Account, AuthTtl, Config, ConfigError, DEFAULT_PATH, ExtraConfig, Mirror, PrepareError, Registry, Timeouts,
+    canonical,
+};
+
+/// The name of the entry that admits the registries without one.
+pub(crate) const ANY_REGISTRY: &str = "*";
+
+const ABANDON_AFTER: Duration = Duration::from_secs(30);
+
+/// Every key of the file. [`Config`] describes those that it has too.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Settings {
+    pub(crate) listen: SocketAddr,
+    pub(crate) health_listen: SocketAddr,
+    pub(crate) metrics_listen: SocketAddr,
+    pub(crate) data_dir: PathBuf,
+    #[serde(deserialize_with = "bytes")]
+    pub(crate) quota: u64,
+    keep_free: Option<Share>,
+    min_free: Option<Share>,
+    pub(crate) default_registry: String,
+    pub(crate) prefetch: bool,
+    pub(crate) log_level: String,
+    pub(crate) timeouts: TimeLimits,
+    pub(crate) rights: AuthTtl,
+    #[serde(rename = "mirror")]
+    pub(crate) mirrors: Vec<Mirror>,
+    #[serde(rename = "registry")]
+    pub(crate) registries: Vec<Registry>,
+    pub(crate) swarm: Option<cluster::Config>,
+    /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
+    pub(crate) trust_peer_sums: bool,
+    /// The address for callers that may use only the sources.
+    pub(crate) pod_listen: Option<SocketAddr>,
+    /// On the status page.
+    pub(crate) show_private_names: bool,
+    /// Further names by which the listeners on loopback may be called.
+    pub(crate) allowed_hosts: Vec<String>,
+    pub(crate) proxy: ProxyConfig,
+    #[serde(rename = "source")]
+    pub(crate) sources: Vec<SourceConfig>,
+    /// `keep_free` and `min_free`, checked against each other; without the quota.
+    #[serde(skip)]
+    pub(crate) limits: Limits,
+    /// How long a transfer goes on without a caller or peer. It has no key; tests shorten it.
+    #[serde(skip)]
+    pub(crate) abandon_after: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            // Dragonfly's ports, on loopback: reads are authorized, but any caller can cause load.
+            listen: SocketAddr::from(([127, 0, 0, 1], 4001)),
+            health_listen: SocketAddr::from(([127, 0, 0, 1], 4003)),
+            metrics_listen: SocketAddr::from(([127, 0, 0, 1], 4002)),
+            data_dir: PathBuf::from("/var/lib/nydus-p2p"),
+            quota: 20 << 30,
+            default_registry: String::new(),
+            prefetch: false,
+            log_level: "info".into(),
+            timeouts: TimeLimits::default(),
+            rights: AuthTtl::default(),
+            mirrors: Vec::new(),
+            registries: Vec::new(),
+            swarm: None,
+            keep_free: None,
+            min_free: None,
+            trust_peer_sums: false,
+            pod_listen: None,
+            show_private_names: false,
+            allowed_hosts: Vec::new(),
+            proxy: ProxyConfig::default(),
+            sources: Vec::new(),
+            limits: Limits::default(),
+            abandon_after: ABANDON_AFTER,
+        }
+    }
+}
+
+impl Settings {
+    /// Joins the two public halves. Flags and programs may have changed their fields since the file was read.
+    pub(crate) fn new(config: Config, extra: ExtraConfig) -> Self {
+        let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = config.timeouts;
+        let whole_blob = extra.whole_blob;
+        Self {
+            listen: config.listen,
+            health_listen: config.health_listen,
+            metrics_listen: config.metrics_listen,
+            data_dir: config.data_dir,
+            quota: config.quota,
+            default_registry: config.default_registry,
+            prefetch: config.prefetch,
+            log_level: config.log_level,
+            timeouts: TimeLimits { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, whole_blob },
+            rights: config.rights,
+            mirrors: config.mirrors,
+            registries: config.registries,
+            swarm: config.swarm,
+            ..extra.file
+        }
+    }
+
+    /// Reads `text`, which came from `path`, and checks the keys that [`Config::checked`] does not see.
+    fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
+        let file: Self =
+            from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
+        let whole_blob = file.timeouts.whole_blob;
+        if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
+            let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
+            return Err(ConfigError::Value { key: "timeouts.whole_blob".into(), reason });
+        }
+        let limits = Limits::new(None, file.keep_free, file.min_free);
+        let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
+        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        if let Some(wrong) = file.allowed_hosts.iter().find(|name| name.is_empty() || !is_name(name)) {
+            let reason =
+                format!("{:?} is no host name; write it without scheme, port and wildcard", without_userinfo(wrong));
+            return Err(ConfigError::Value { key: "allowed_hosts".into(), reason });
+        }
+        source::check(&file.sources)?;
+        file.proxy.check()?;
+        Ok(Self { limits, ..file })
+    }
+
+    /// Returns the scheduler's part.
+    pub(crate) fn decisions(&self) -> nydus_scheduler::Config {
+        let section = self.swarm.clone().unwrap_or_default();
+        let lent = self.registries.iter().filter(|registry| registry.lend.is_some());
+        let registries = self.registries.iter().map(|registry| registry.name.clone());
+        let sources = self.sources.iter().map(|source| &*source.name).chain([PUT_SOURCE]).map(Origin::upstream_of);
+        nydus_scheduler::Config {
+            grant: self.rights.grant,
+            public: self.rights.public,
+            grace: self.rights.grace,
+            lent: lent.map(|registry| registry.name.clone()).collect(),
+            mirrors: self.mirrors.iter().map(|mirror| mirror.trusted).collect(),
+            ..section.decisions(registries.chain(sources).collect())
+        }
+    }
+}
+
+/// The `[timeouts]` section, which has more keys than [`Timeouts`].
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct TimeLimits {
+    #[serde(deserialize_with = "duration")]
+    pub(crate) connect: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) first_byte_mirror: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) first_byte_registry: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) stall: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) headers: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) drain: Duration,
+    #[serde(deserialize_with = "duration")]
+    pub(crate) whole_blob: Duration,
+}
+
+impl Default for TimeLimits {
+    fn default() -> Self {
+        let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = Timeouts::default();
+        Self { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, whole_blob: WHOLE_BLOB }
+    }
+}
+
+fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    Size::deserialize(from).map(|Size(bytes)| bytes)
+}

@@ -1,0 +1,128 @@
+//! One upstream: its client and its health.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nydus_registry::registry::Client;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::origin::error::UpstreamError;
+
+/// Backoff for an unreachable mirror.
+const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
+/// Log throttle per upstream: during an outage every request fails.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Counts received bytes: by the kind of upstream, and for a source by its name.
+#[derive(Debug)]
+pub(super) struct Received(pub(super) Counter, pub(super) Option<Counter>);
+
+impl Received {
+    pub(super) fn inc_by(&self, bytes: u64) {
+        self.1.iter().chain([&self.0]).for_each(|counter| _ = counter.inc_by(bytes));
+    }
+}
+
+/// A mirror, registry or source that is configured.
+#[derive(Debug)]
+pub(super) struct Link {
+    /// As shown in logs.
+    pub(super) name: String,
+    pub(super) client: Client,
+    /// Receives the callers' Authorization header.
+    pub(super) trusted: bool,
+    /// Uses a configured account for callers without credentials.
+    pub(super) lends: bool,
+    /// It has redirected the HEAD request for a blob, so checks of blobs begin with GET.
+    pub(super) redirects: AtomicBool,
+    /// Only for a source.
+    pub(super) received: Option<Counter>,
+    /// The end of the backoff.
+    unreachable_until: Mutex<Option<Instant>>,
+    /// When a failure was last logged.
+    last_logged: Mutex<Option<Instant>>,
+    /// The last failure, without the name of what was read.
+    problem: Mutex<Option<(Instant, String)>>,
+}
+
+impl Link {
+    pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
+        Self {
+            name,
+            client,
+            trusted,
+            lends,
+            redirects: AtomicBool::new(false),
+            received: None,
+            unreachable_until: Mutex::default(),
+            last_logged: Mutex::default(),
+            problem: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.unreachable_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Logs a failure, and starts the backoff after an outage. Only mirrors are skipped during the backoff: a registry
+    /// has no fallback.
+    pub(super) fn note(&self, error: &UpstreamError, what: &str) {
+        let now = Instant::now();
+        if error.is_outage() {
+            *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
+        }
+        let problem = match error {
+            UpstreamError::Busy { .. } => Some("is rate-limited by"),
+            UpstreamError::Broken { .. } => Some("gets server errors from"),
+            UpstreamError::Unreachable { .. } | UpstreamError::Silent { .. } => Some("cannot reach"),
+            _ => None,
+        };
+        if let Some(problem) = problem {
+            *self.problem.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((now, format!("{problem} {}{}", self.name, error.advice())));
+        }
+        if error.is_upstream_fault()
+            && should_log(&mut self.last_logged.lock().unwrap_or_else(PoisonError::into_inner), now)
+        {
+            let advice = error.advice();
+            tracing::warn!(upstream = %self.name, what, "could not read upstream: {error}{advice}");
+        }
+    }
+
+    /// Describes a failure of the last minute.
+    pub(super) fn problem(&self) -> Option<String> {
+        let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        problem.filter(|(at, _)| at.elapsed() < 2 * LOG_INTERVAL).map(|(_, text)| text)
+    }
+
+    pub(super) fn invalid(&self, reason: &str) -> UpstreamError {
+        UpstreamError::Invalid { by: self.name.clone(), reason: reason.into() }
+    }
+}
+
+/// Whether to log a failure at `now`, given the time of the last line.
+fn should_log(last_logged: &mut Option<Instant>, now: Instant) -> bool {
+    let due = last_logged.is_none_or(|before| now.saturating_duration_since(before) >= LOG_INTERVAL);
+    if due {
+        *last_logged = Some(now);
+    }
+    due
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_log_is_throttled() {
+        let begin = Instant::now();
+        let mut last_logged = None;
+        let due: Vec<bool> =
+            [0, 1, 29, 30, 31, 60].map(|s| should_log(&mut last_logged, begin + Duration::from_secs(s))).into();
+        assert_eq!(due, [true, false, false, true, false, true]);
+    }
+}

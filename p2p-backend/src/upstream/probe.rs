@@ -1,0 +1,175 @@
+//! Checks a caller's access and the content's size at an upstream, with as few bytes as possible.
+
+use std::sync::atomic::Ordering;
+
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, Method, StatusCode};
+use nydus_registry::registry::head::{CONFIRM, content_range, is_page, length};
+use nydus_registry::registry::{RegistryError, is_redirect};
+use nydus_scheduler::port::Upstream;
+
+use super::consent::{Consent, is_message};
+use super::link::Link;
+use super::{Call, Upstreams};
+use crate::origin::error::UpstreamError;
+
+/// The registry's answer to a caller without an account.
+pub(crate) enum Anonymous {
+    Granted(HeaderMap),
+    Refused,
+    /// The registry or its token service failed.
+    Unknown,
+}
+
+impl Anonymous {
+    fn of(answer: Result<Option<HeaderMap>, RegistryError>, path: &str) -> Self {
+        match answer.inspect_err(|error| tracing::debug!(%error, path, "not readable with an anonymous token")) {
+            Ok(Some(headers)) => Self::Granted(headers),
+            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused,
+            Err(error) if error.is_transient() => Self::Unknown,
+            Err(_) => Self::Refused,
+        }
+    }
+}
+
+/// Asks upstreams about a caller's rights.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe<'u> {
+    pub(super) upstreams: &'u Upstreams,
+}
+
+impl Probe<'_> {
+    /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no error here.
+    pub(crate) async fn head_anonymously(self, call: &Call<'_>) -> Anonymous {
+        let Some(link) = &self.upstreams.links.get(Upstream::Registry, call.registry).ok().filter(|link| !link.lends)
+        else {
+            return Anonymous::Refused;
+        };
+        let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
+        let answer = async {
+            // Only its headers tell what a tag names.
+            if !call.path.contains("/sha256:") {
+                let registry = self.upstreams.registry(Upstream::Registry, link);
+                let answer = registry.follow(&registry.request(&head).await?).await?;
+                return Ok(
+                    (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
+                );
+            }
+            let consent = Box::pin(self.consent(Upstream::Registry, link, &head)).await?;
+            Ok(Some(consent.size.map(|size| (CONTENT_LENGTH, size.into())).into_iter().collect()))
+        };
+        Anonymous::of(answer.await, call.path)
+    }
+
+    /// The same for a manifest, which the registry must deliver with these bytes.
+    pub(crate) async fn get_anonymously(self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
+        let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else { return Anonymous::Refused };
+        let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
+        let answer = async {
+            let registry = self.upstreams.registry(Upstream::Registry, link);
+            let answer = registry.follow(&registry.request(&get).await?).await?;
+            let headers = answer.headers().clone();
+            let mut body = link.client.http().body(answer);
+            Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
+        };
+        Anonymous::of(answer.await, call.path)
+    }
+
+    /// Returns the size of a blob or manifest if the caller may read it.
+    pub(crate) async fn size(self, call: &Call<'_>, no_mirror: bool) -> Result<u64, UpstreamError> {
+        for via in self.upstreams.links.mirrors(true).filter(|_| !no_mirror) {
+            match self.upstreams.in_time(via, call, self.probe_at(via, call)).await {
+                Ok(size) => return Ok(size),
+                Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
+            }
+        }
+        self.probe_at(Upstream::Registry, call).await
+    }
+
+    /// Checks that an upstream has the blob now and accepts the caller. Returns its size, if that is stated.
+    pub(crate) async fn confirm(self, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let head = Call { method: Method::HEAD, authorizes: true, confirms: true, ..call.clone() };
+        for via in self.upstreams.links.mirrors(false) {
+            match self.upstreams.in_time(via, &head, self.upstreams.send(via, &head)).await {
+                Ok(answer) if answer.headers.get(CONFIRM).is_some_and(|value| value == "1") => {
+                    return Ok(length(&answer.headers));
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
+            }
+        }
+        self.stated_size(Upstream::Registry, &head).await
+    }
+
+    async fn probe_at(self, via: Upstream, call: &Call<'_>) -> Result<u64, UpstreamError> {
+        let link = &*self.upstreams.links.get(via, call.registry)?;
+        let no_size = || UpstreamError::Unsized { by: link.name.clone() };
+        // A registry that ignores ranges answers the GET with the whole blob, which `send` keeps.
+        let keeps_whole = call.takes_all && call.size.is_none() && call.blob.is_some();
+        if keeps_whole && let Some(size) = self.learn_size(via, link, call).await? {
+            return Ok(size);
+        }
+        self.stated_size(via, call).await?.or(call.size).ok_or_else(no_size)
+    }
+
+    /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
+    async fn learn_size(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let head = self.head(via, link, call).await;
+        let head =
+            head.map_err(|error| self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let size = head.and_then(|consent| consent.size);
+        if size.is_some() {
+            return Ok(size);
+        }
+        let answer = match self.upstreams.send(via, &first_byte(call)).await {
+            Err(UpstreamError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => return Ok(None),
+            answer => answer?,
+        };
+        let is_plain = answer.status == StatusCode::PARTIAL_CONTENT && !is_message(&answer.headers);
+        Ok(content_range(&answer.headers).and_then(|(_, total)| total).filter(|_| is_plain))
+    }
+
+    /// Fails unless the upstream consents.
+    async fn stated_size(self, via: Upstream, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
+        let link = &*self.upstreams.links.get(via, call.registry)?;
+        match Box::pin(self.consent(via, link, call)).await {
+            Ok(consent) => Ok(consent.size),
+            Err(error) => Err(self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
+        }
+    }
+
+    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
+    async fn consent(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
+        if let Some(consent) = self.head(via, link, call).await? {
+            return Ok(consent);
+        }
+        Consent::of_first_byte(&link.client, &self.upstreams.registry(via, link).request(&first_byte(call)).await?)
+            .await
+    }
+
+    /// Sends HEAD without following redirects; none if the answer is inconclusive.
+    async fn head(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
+        if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let head = Call { method: Method::HEAD, range: None, ..call.clone() };
+        let answer = link.client.call(&self.upstreams.registry(via, link).request(&head).await?).await?;
+        let status = answer.status();
+        match status.as_u16() {
+            _ if status.is_success() => Ok(Consent::of_head(call.path, status, answer.headers())),
+            _ if is_redirect(status) => {
+                link.redirects.fetch_or(call.blob.is_some(), Ordering::Relaxed);
+                Ok(None)
+            }
+            // Object stores refuse HEAD with a signature for GET; only GET shows whether the caller is denied.
+            400 | 403 | 405 | 406 | 501 => Ok(None),
+            // Pull-through caches answer HEAD only for blobs that they have already fetched.
+            404 if call.blob.is_some() => Ok(None),
+            _ => Err(link.client.refusal(&Method::HEAD, answer).await),
+        }
+    }
+}
+
+fn first_byte<'c>(call: &Call<'c>) -> Call<'c> {
+    Call { method: Method::GET, range: Some(0..1), authorizes: true, ..call.clone() }
+}

@@ -1,0 +1,341 @@
+//! HTTP requests to one source. A credential goes only to the scheme, host and port of the source's URL.
+
+use std::io::Read as _;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use bytes::Bytes;
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_registry::input;
+use nydus_registry::registry::head::{content_range, length};
+use nydus_registry::registry::{Client, is_redirect};
+use prometheus_client::metrics::counter::Counter;
+use reqwest::Response;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use url::Url;
+
+use super::s3::{S3Key, region_of};
+use crate::cache::document::{Document, Head, MAX_BODY};
+use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, Listener};
+use crate::settings::PrepareError;
+use crate::settings::source::{Lend, SourceConfig};
+
+/// The headers of a source that its documents keep, and callers get.
+pub(crate) const KEPT_HEADERS: [&str; 12] = [
+    "content-type",
+    "content-disposition",
+    "etag",
+    "last-modified",
+    "www-authenticate",
+    "retry-after",
+    "ratelimit",
+    "ratelimit-policy",
+    "x-error-code",
+    "x-error-message",
+    "x-repo-commit",
+    "x-pypi-last-serial",
+];
+/// Marks the request for a link or a redirect to another host. That may be a mirror, which would take it for one of its own node.
+pub(crate) const FOLLOWED: &str = "x-shoal-followed";
+const MAX_REDIRECTS: usize = 10;
+const MAX_ERROR_BODY: usize = 4096;
+/// Large documents that are received at once.
+const MAX_LARGE: usize = 4;
+/// Bytes beyond which a document is large.
+const LARGE: usize = 2 << 20;
+
+/// Marks a caller's S3 key in place of `Basic`: it signs requests, and is not sent.
+pub(crate) const S3_SCHEME: &str = "Shoal-S3 ";
+
+/// A lent account.
+pub(crate) enum Account {
+    Header(HeaderValue),
+    S3(S3Key),
+}
+
+impl Account {
+    /// Reads its password. Blocks.
+    pub(crate) fn of(source: &SourceConfig) -> Result<Option<Self>, PrepareError> {
+        let Some(Lend { username, password_file, s3_region, .. }) = &source.lend else { return Ok(None) };
+        let read = || {
+            let text = input::read_text(password_file, input::MAX_CONFIG)?;
+            let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
+            let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
+            let header = match (username, s3_region) {
+                (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(id, password, region))),
+                (Some(user), None) => {
+                    format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}")))
+                }
+                (None, _) => format!("Bearer {password}"),
+            };
+            let mut header = HeaderValue::try_from(header).map_err(std::io::Error::other)?;
+            header.set_sensitive(true);
+            Ok(Self::Header(header))
+        };
+        let of = source.name.clone();
+        read().map(Some).map_err(|source| PrepareError::Password { of, path: password_file.clone(), source })
+    }
+}
+
+pub(crate) struct SourceClient {
+    pub(crate) name: String,
+    /// It ends with a slash.
+    pub(crate) url: Url,
+    pub(crate) client: Client,
+    /// Bytes of bodies.
+    pub(crate) received: Counter,
+    account: Option<Account>,
+    lends_to_pods: bool,
+    /// For callers' S3 keys.
+    region: String,
+    large: Arc<Semaphore>,
+}
+
+/// A request before its credential is added.
+#[derive(Debug, Clone)]
+pub(crate) struct Outgoing {
+    pub(crate) method: Method,
+    pub(crate) url: Url,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Option<Bytes>,
+}
+
+impl Outgoing {
+    pub(crate) fn new(method: Method, url: Url) -> Self {
+        let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
+        Self { method, url, headers, body: None }
+    }
+
+    pub(crate) fn with(mut self, name: http::HeaderName, value: Option<HeaderValue>) -> Self {
+        value.map(|value| self.headers.insert(name, value));
+        self
+    }
+}
+
+/// A document as the source sent it.
+pub(crate) struct Received {
+    pub(crate) document: Document,
+    pub(crate) headers: HeaderMap,
+    /// After redirects.
+    pub(crate) url: Url,
+    _turn: Option<OwnedSemaphorePermit>,
+}
+
+/// Returns the status and the kept headers of a response.
+pub(crate) fn describe(response: &Response) -> Document {
+    let status = response.status().as_u16();
+    let kept = KEPT_HEADERS.iter().flat_map(|name| {
+        let values = response.headers().get_all(*name).iter();
+        values.filter_map(|value| Some(((*name).to_owned(), value.to_str().ok()?.to_owned())))
+    });
+    Document {
+        head: Head { status, is_refusal: status >= 400, headers: kept.collect(), ..Head::default() },
+        ..Document::default()
+    }
+}
+
+/// Returns where a response redirects to.
+pub(crate) fn location(response: &Response) -> Option<Url> {
+    let location = response.headers().get(LOCATION).filter(|_| is_redirect(response.status()))?;
+    let url = response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()?;
+    matches!(url.scheme(), "http" | "https").then_some(url)
+}
+
+impl SourceClient {
+    /// Blocks briefly.
+    pub(crate) fn new(
+        config: &SourceConfig,
+        url: Url,
+        client: Client,
+        received: Counter,
+    ) -> Result<Self, PrepareError> {
+        let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
+        let name = config.name.clone();
+        let account = Account::of(config)?;
+        let large = Arc::new(Semaphore::new(MAX_LARGE));
+        let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone()).unwrap_or_else(|| region_of(&url));
+        Ok(Self { name, url, client, received, account, lends_to_pods, region, large })
+    }
+
+    pub(crate) fn lends_s3(&self) -> bool {
+        matches!(self.account, Some(Account::S3(_)))
+    }
+
+    pub(crate) fn lends(&self, listener: Listener) -> bool {
+        self.account.is_some() && (listener == Listener::Node || self.lends_to_pods)
+    }
+
+    /// Returns its name in messages.
+    pub(crate) fn label(&self) -> String {
+        format!("source {}", self.name)
+    }
+
+    pub(crate) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
+        UpstreamError::Invalid { by: self.label(), reason: reason.into() }
+    }
+
+    /// Sends a request and follows its redirects. An error status is no error here.
+    pub(crate) async fn send(&self, request: Outgoing, credential: &Credential) -> Result<Response, UpstreamError> {
+        self.send_until(request, credential, |_| false).await
+    }
+
+    /// The same, but returns the first redirect that `suffices`.
+    pub(crate) async fn send_until(
+        &self,
+        mut request: Outgoing,
+        credential: &Credential,
+        mut suffices: impl FnMut(&Response) -> bool,
+    ) -> Result<Response, UpstreamError> {
+        let http = self.client.http();
+        let mut redirect = None;
+        for _ in 0..=MAX_REDIRECTS {
+            let hop = Box::pin(http.send_for(
+                Some(&self.url),
+                self.authorize(&request, credential),
+                http.timeouts().first_byte,
+            ));
+            let response = match redirect.take() {
+                Some(redirect) => Box::pin(http.after_redirect(redirect, &request.url, hop)).await,
+                None => hop.await,
+            };
+            let mut response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
+            if !self.is_own(&request.url) {
+                // A caller would take it for the source's, and log in where it says.
+                response.headers_mut().remove(WWW_AUTHENTICATE);
+            }
+            if !is_redirect(response.status()) {
+                return Ok(response);
+            }
+            request.url = location(&response).ok_or_else(|| self.invalid("redirects without an HTTP address"))?;
+            if suffices(&response) {
+                return Ok(response);
+            }
+            redirect = Some(response);
+        }
+        Err(self.invalid("redirects in a loop, or too often"))
+    }
+
+    fn is_own(&self, url: &Url) -> bool {
+        url.origin() == self.url.origin()
+    }
+
+    fn authorize(&self, request: &Outgoing, credential: &Credential) -> reqwest::Request {
+        let mut sent = reqwest::Request::new(request.method.clone(), request.url.clone());
+        *sent.headers_mut() = request.headers.clone();
+        *sent.body_mut() = request.body.clone().map(Into::into);
+        if self.is_own(&request.url) {
+            let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
+            sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
+                Some(Account::S3(key)) => key.sign(&request.method, &request.url),
+                Some(Account::Header(value)) => header(value),
+                None => match credential.authorization.as_ref().map(|value| (value, self.s3_key(value))) {
+                    Some((_, Some(key))) => key.sign(&request.method, &request.url),
+                    Some((value, None)) => header(value),
+                    None => HeaderMap::new(),
+                },
+            });
+        } else {
+            sent.headers_mut().insert(FOLLOWED, HeaderValue::from_static("1"));
+        }
+        sent
+    }
+
+    fn s3_key(&self, authorization: &HeaderValue) -> Option<S3Key> {
+        let encoded = authorization.as_bytes().strip_prefix(S3_SCHEME.as_bytes())?;
+        let account = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).ok()?).ok()?;
+        account.split_once(':').map(|(id, secret)| S3Key::new(id, secret, &self.region))
+    }
+
+    /// Requests a document, and reads all of it.
+    pub(crate) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
+        let response =
+            self.send(request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))), credential).await?;
+        let mut document = describe(&response);
+        let headers = response.headers().clone();
+        let url = response.url().clone();
+        let too_long = || {
+            self.invalid(format!(
+                "its answer exceeds the limit of {} MiB for a document; ask the source itself",
+                MAX_BODY >> 20
+            ))
+        };
+        if length(&headers).is_some_and(|length| length > MAX_BODY as u64) {
+            return Err(too_long());
+        }
+        let is_packed =
+            headers.get(CONTENT_ENCODING).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
+        let mut body = self.client.http().body(response);
+        let mut all = Vec::new();
+        let mut turn = None;
+        while let Some(bytes) = body.next().await.map_err(|error| UpstreamError::of(&self.label(), error.into()))? {
+            self.received.inc_by(bytes.len() as u64);
+            all.extend_from_slice(&bytes);
+            if all.len() > MAX_BODY {
+                return Err(too_long());
+            }
+            // Pages shrink to a sixth.
+            if turn.is_none() && all.len() > LARGE / if is_packed { 6 } else { 1 } {
+                turn = self.large.clone().acquire_owned().await.ok();
+            }
+        }
+        if is_packed && !all.is_empty() {
+            let packed = std::mem::take(&mut all);
+            let limit = MAX_BODY as u64 + 1;
+            let unpacked = flate2::read::MultiGzDecoder::new(&packed[..]).take(limit).read_to_end(&mut all);
+            if unpacked.map_err(|error| self.invalid(format!("its gzip encoding is broken: {error}")))? > MAX_BODY {
+                return Err(too_long());
+            }
+        }
+        if document.head.is_refusal {
+            all.truncate(MAX_ERROR_BODY);
+        }
+        document.body = all.into();
+        Ok(Received { document, headers, url, _turn: turn })
+    }
+
+    /// Returns the headers and the size of a file. It asks with HEAD where that may work, and else for one byte.
+    pub(crate) async fn probe(&self, url: &Url, credential: &Credential) -> Result<Document, UpstreamError> {
+        // A signature is for GET, the caller's as well as that of a redirect.
+        if credential.query.is_none() {
+            let response = self.send(Outgoing::new(Method::HEAD, url.clone()), credential).await?;
+            let status = response.status();
+            let size = length(response.headers()).filter(|length| *length > 0);
+            if !(matches!(status.as_u16(), 400 | 403 | 405 | 406 | 501) || (status.is_success() && size.is_none())) {
+                return Ok(describe_file(&response, size));
+            }
+        }
+        let first_byte =
+            Outgoing::new(Method::GET, url.clone()).with(RANGE, Some(HeaderValue::from_static("bytes=0-0")));
+        let response = self.send(first_byte, credential).await?;
+        let mut document = match response.status() {
+            StatusCode::PARTIAL_CONTENT => {
+                describe_file(&response, content_range(response.headers()).and_then(|(_, total)| total))
+            }
+            StatusCode::RANGE_NOT_SATISFIABLE => {
+                return Ok(Document {
+                    head: Head { status: 200, size: Some(0), ..Head::default() },
+                    ..Document::default()
+                });
+            }
+            _ => describe_file(&response, length(response.headers())),
+        };
+        // A body that was read leaves the connection open.
+        if response.status() != StatusCode::OK {
+            let body = self.client.http().body(response).beginning(MAX_ERROR_BODY).await.0;
+            document.body = if document.head.is_refusal { body } else { Bytes::new() };
+        }
+        Ok(document)
+    }
+}
+
+fn describe_file(response: &Response, size: Option<u64>) -> Document {
+    let mut document = describe(response);
+    if response.status().is_success() {
+        (document.head.status, document.head.size) = (200, size);
+        let encoding = response.headers().get(CONTENT_ENCODING).and_then(|value| value.to_str().ok());
+        document.set_header(CONTENT_ENCODING.as_str(), encoding.map(str::to_owned));
+    }
+    document
+}
