@@ -104,7 +104,7 @@ impl Models {
         listing.require_files()?;
         if listing.address.image_repository().is_none() {
             return Err(Error::Invalid(format!(
-                "{} cannot be an image; name a whole model, an artifact or a put",
+                "{} cannot be an image; name a whole model, an artifact or an upload",
                 listing.address
             )));
         }
@@ -187,7 +187,7 @@ impl Models {
         }
         // Without a record a restart would forget the proof.
         let noted = self.ledger.update(listing, move |record| _ = record.claims.insert(claim)).await;
-        noted.inspect_err(|error| tracing::debug!(url, %error, "a peer's sums are not used")).ok()?;
+        noted.inspect_err(|error| tracing::debug!(url, %error, "a peer's checksums are not used")).ok()?;
         lock(&self.callers).insert(url, caller.clone());
         Some(image)
     }
@@ -287,7 +287,7 @@ impl Models {
             listing.distinct().take(1).for_each(|file| self.driver.distrust(signer, file.object));
             tracing::error!(
                 url, %signer, layer = claim.layer,
-                "a peer has signed false sums, and containers of this image may have read wrong bytes; `nydusctl cache ls` names them: \
+                "a peer has signed false checksums, and containers of this image may have read wrong bytes; `nydusctl cache ls` names them: \
                  stop them, and remove the image"
             );
         }
@@ -296,7 +296,7 @@ impl Models {
             record.claims = claims.map(|claim| Claim { is_refuted: true, ..claim }).collect();
         });
         if let Err(error) = judged.await {
-            tracing::warn!(url, %error, "could not record the proof of an image");
+            tracing::warn!(url, %error, "could not record the check of an image");
         }
         lock(&self.callers).remove(&url);
     }

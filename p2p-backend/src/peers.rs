@@ -78,7 +78,7 @@ impl Peers {
         let answer = tokio::time::timeout(limit, node.ask(&member, route, body, MAX_DOCUMENT)).await;
         let answer =
             answer.map_err(|error| error.to_string()).and_then(|answer| answer.map_err(|error| error.to_string()));
-        answer.inspect_err(|error| tracing::debug!(%peer, request = route.0, error, "no answer about a document")).ok()
+        answer.inspect_err(|error| tracing::debug!(%peer, request = route.0, error, "no answer about metadata")).ok()
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {

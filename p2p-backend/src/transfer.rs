@@ -333,7 +333,7 @@ impl Driver {
         self.store.keep(pin, claim, PieceSource::Registry, || {})
     }
 
-    /// Quarantines a peer that has signed false sums of `object`.
+    /// Quarantines a peer that has signed false checksums of `object`.
     pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
         let state = &mut *self.state();
         state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));

@@ -102,7 +102,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
         };
     }
     if let Some(omitted) = copy::omissions(source_index.as_ref(), &compared) {
-        tracing::warn!("not compared in the source's index: {omitted}");
+        tracing::warn!("not compared in the source's image index: {omitted}");
     }
     Ok(verdict)
 }

@@ -152,7 +152,7 @@ impl Conversion<'_> {
         let subject = self.request.referrer.then_some(subject);
         let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
         out.platform = descriptor.platform;
-        // Keeps the annotations from the source's index.
+        // Keeps the annotations from the source's image index.
         out.annotations.extend(descriptor.annotations);
         Ok(Converted { descriptor: out, bytes })
     }

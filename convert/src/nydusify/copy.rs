@@ -112,7 +112,7 @@ async fn contents(
         }
         if indexes.len() > fetch::MAX_DEPTH {
             bail!(
-                "the source's index has more than {} nested indexes, including {}",
+                "the source's image index has more than {} nested indexes, including {}",
                 fetch::MAX_DEPTH,
                 document.digest
             );
@@ -161,7 +161,7 @@ pub(super) async fn attestations(
 /// Logs the entries of `index` that are not among `kept`.
 pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
     if let Some(omitted) = omissions(index, kept) {
-        tracing::warn!("left out of the source's index: {omitted}");
+        tracing::warn!("left out of the source's image index: {omitted}");
     }
 }
 

@@ -117,7 +117,7 @@ fn set_layers(config: &mut Map<String, Value>, diff_ids: Vec<String>) -> anyhow:
     Ok(())
 }
 
-/// Builds an index of `manifests`, with the annotations of the source's index.
+/// Builds an index of `manifests`, with the annotations of the source's image index.
 pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
     let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
     let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };

@@ -69,13 +69,13 @@ pub(super) async fn select(
         let digest = inner.digest.as_str();
         let document = with_retry("reading a nested index", async || location.manifest(digest).await).await?;
         if !document.is_index() {
-            bail!("{digest} is a manifest, and the source's index calls it an index: one of the two is damaged");
+            bail!("{digest} is a manifest, and the source's image index calls it an index: one of the two is damaged");
         }
         let listed = parse_index(&document.bytes)?.manifests;
         index.manifests.splice(at..at, listed);
     }
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
-        bail!("the source's index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
+        bail!("the source's image index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
     // Single-image indexes, and those of simple tools, may omit the platform.
     for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MAX_PLATFORM_LOOKUPS) {
@@ -87,7 +87,7 @@ pub(super) async fn select(
         let digest = descriptor.digest.as_str();
         let document = with_retry("reading a manifest of the index", async || location.manifest(digest).await).await?;
         if document.is_index() {
-            bail!("{digest} is an index, and the source's index calls it a manifest: one of the two is damaged");
+            bail!("{digest} is an index, and the source's image index calls it a manifest: one of the two is damaged");
         }
         let manifest = parse(&document.media_type, &document.bytes)?;
         found.push(FetchedManifest { descriptor, manifest, bytes: document.bytes });
@@ -136,7 +136,7 @@ fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
 
 pub(super) fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
     reject_ambiguous(bytes)?;
-    serde_json::from_slice(bytes).context("the source's index is invalid")
+    serde_json::from_slice(bytes).context("the source's image index is invalid")
 }
 
 fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
@@ -199,7 +199,7 @@ impl PlatformFilter {
             Self::All => {
                 let all: Vec<_> = images().cloned().collect();
                 if all.is_empty() {
-                    bail!("the source's index lists no image");
+                    bail!("the source's image index lists no image");
                 }
                 Ok(all)
             }
@@ -210,7 +210,7 @@ impl PlatformFilter {
                     let nearest = images().filter_map(distance).min();
                     if nearest.is_none() {
                         if images().next().is_none() && index.manifests.iter().any(|entry| entry.platform.is_none()) {
-                            bail!("the source's index has no platforms; select a manifest by its digest");
+                            bail!("the source's image index has no platforms; select a manifest by its digest");
                         }
                         bail!("the source has no image for {platform}; it has {}", offered());
                     }

@@ -113,7 +113,7 @@ impl DocumentStore {
         if now / TOUCH != before / TOUCH
             && let Err(error) = input::open(&self.path(key)).and_then(|(file, _)| file.set_modified(SystemTime::now()))
         {
-            tracing::debug!(%key, %error, "could not record the use of a document");
+            tracing::debug!(%key, %error, "could not record the use of cached metadata");
         }
         self.peek(key)
     }
@@ -126,7 +126,8 @@ impl DocumentStore {
             return Some(Bytes::from_owner(SharedFile(file)));
         }
         let file = input::read(&self.path(key), input::MAX_STATE);
-        let file = Arc::new(file.inspect_err(|error| tracing::debug!(%key, %error, "could not read a document")).ok()?);
+        let file =
+            Arc::new(file.inspect_err(|error| tracing::debug!(%key, %error, "could not read cached metadata")).ok()?);
         file.split_at_checked(SUM).filter(|(sum, rest)| blake3::hash(rest) == **sum)?;
         if let Some(shared) = &mut shared {
             shared.retain(|_, file| file.strong_count() > 0);

@@ -184,7 +184,8 @@ impl Artifacts {
             let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
             let wanted = caller.platform.clone().map_or_else(own, Ok)?;
             let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((entry.rank(&wanted)?, entry)));
-            let missing = || Error::Missing(format!("its index has nothing for the platform {}", wanted.0.join("/")));
+            let missing =
+                || Error::Missing(format!("its image index has nothing for the platform {}", wanted.0.join("/")));
             let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
             bytes = self.manifest(registry, repo, &format!("sha256:{}", best.object()?.0), caller).await?;
             manifest = read_manifest(&bytes)?;

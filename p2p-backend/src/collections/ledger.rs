@@ -121,7 +121,7 @@ impl Ledger {
             match input::read(&path, input::MAX_STATE).and_then(|bytes| Ok(serde_json::from_slice::<Record>(&bytes)?)) {
                 Ok(record) => drop(records.insert(record.url.clone(), Arc::new(record))),
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "unreadable record; if it was that of a pin or a put, repeat that, and delete the file");
+                    tracing::warn!(path = %path.display(), %error, "unreadable record; if it was that of a pin or an upload, repeat that, and delete the file");
                 }
             }
         }

@@ -49,7 +49,7 @@ impl FromStr for PutId {
 
 impl PutId {
     pub(crate) fn index(&self) -> File {
-        File::new("its index".into(), self.size.into(), Object::put(self.hash), ORIGIN)
+        File::new("its file list".into(), self.size.into(), Object::put(self.hash), ORIGIN)
     }
 
     pub(crate) fn address(self) -> Address {
@@ -70,8 +70,8 @@ pub(crate) struct Index {
 }
 
 pub(crate) fn read_index(bytes: &[u8]) -> Result<(Index, Vec<File>), Error> {
-    let index: Index =
-        serde_json::from_slice(bytes).map_err(|error| Error::Invalid(format!("its index is malformed: {error}")))?;
+    let index: Index = serde_json::from_slice(bytes)
+        .map_err(|error| Error::Invalid(format!("its file list is malformed: {error}")))?;
     let mut files = files_of(&index.name, index.is_file, &index.files)?;
     let sums: HashMap<&String, Bytes> =
         index.sums.iter().filter_map(|(sha256, sums)| Some((sha256, hex::decode(sums).ok()?.into()))).collect();
@@ -80,8 +80,10 @@ pub(crate) fn read_index(bytes: &[u8]) -> Result<(Index, Vec<File>), Error> {
             .sha256
             .and_then(|sha256| sums.get(&sha256.to_string()))
             .filter(|sums| sums.len() as u64 == file.size.div_ceil(PIECE) * 32);
-        file.sums =
-            Some(sums.ok_or_else(|| Error::Invalid(format!("its index lacks the sums of {:?}", file.path)))?.clone());
+        file.sums = Some(
+            sums.ok_or_else(|| Error::Invalid(format!("its file list lacks the checksums of {:?}", file.path)))?
+                .clone(),
+        );
     }
     Ok((index, files))
 }

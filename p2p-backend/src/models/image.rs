@@ -107,7 +107,7 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
     let mut blobs = Vec::new();
     let mut tables = Vec::new();
     let mut numbers = HashMap::new();
-    for (file, sums) in by_file(listing, sums).ok_or_else(|| Error::Invalid("its sums are incomplete".into()))? {
+    for (file, sums) in by_file(listing, sums).ok_or_else(|| Error::Invalid("its checksums are incomplete".into()))? {
         let chunk = |(index, sum): (u32, &[u8; 32])| {
             let range = u64::from(index) * PIECE..file.size.min((u64::from(index) + 1) * PIECE);
             Chunk {

@@ -52,9 +52,9 @@ fn digest(hex: &str) -> Result<Digest, Error> {
 fn file_of(claim: &Claim) -> Result<File, Error> {
     let object = Object(digest(&claim.sha256)?);
     if !(1..=MAX_INDEX).contains(&claim.size) || object.check() != Check::Sha256 {
-        return Err(Error::Invalid(format!("an index has a sha256, and 1 to {MAX_INDEX} bytes")));
+        return Err(Error::Invalid(format!("a layer index has a sha256, and 1 to {MAX_INDEX} bytes")));
     }
-    Ok(File::new(format!("the index of sha256:{}", claim.layer), claim.size, object, ORIGIN))
+    Ok(File::new(format!("the layer index of sha256:{}", claim.layer), claim.size, object, ORIGIN))
 }
 
 /// The body of a document is the tar's digest, the index's digest and its size.
@@ -174,7 +174,7 @@ impl Indexes {
     /// Quarantines the signer of a false index, and takes no further index from it.
     pub(crate) async fn refute_index(&self, claim: &Claim) -> Result<(), Error> {
         let signer = Peer(digest(claim.signer.as_deref().unwrap_or_default())?.0);
-        tracing::error!(%signer, layer = claim.layer, "a peer has signed a false index; the snapshotter's log names the containers");
+        tracing::error!(%signer, layer = claim.layer, "a peer has signed a false layer index; the snapshotter's log names the containers");
         self.driver.distrust(signer, Object(digest(&claim.layer)?));
         self.documents.keep(key_of_liar(&signer), &Document::default(), None).await;
         Ok(())

@@ -27,7 +27,7 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
         ),
         (
             lends && !settings.listen.ip().is_loopback() && settings.proxy.username.is_none(),
-            "any machine that reaches `listen` reads with the lent account; set proxy.username and proxy.password_file",
+            "any machine that reaches `listen` reads with the shared account (`lend`); set proxy.username and proxy.password_file",
         ),
         (
             !settings.proxy.rules.is_empty() && !settings.sources.iter().any(|source| source.kind == Kind::Files),

@@ -95,7 +95,7 @@ async fn find(
     let head = Head { status: StatusCode::NOT_FOUND.as_u16(), is_refusal: true, ..Head::default() };
     Ok(Err(Document {
         head,
-        body: "nydus-p2p: no page of this index links to the file\n".into(),
+        body: "nydus-p2p: no page of this package index links to the file\n".into(),
         ..Document::default()
     }))
 }

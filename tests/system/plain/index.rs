@@ -160,13 +160,13 @@ async fn false_index_quarantines_signer_and_serves_no_new_container() -> Result<
     pull_lazily(&node, &image, top).await?;
     command(&node, "--detach", &image, "test -e /forged-name && sleep 600")?;
 
-    await_log(&node, "this image rests on a false index", 1)?;
+    await_log(&node, "this image rests on a false layer index", 1)?;
     let container = run(node.containerd.ctr().args(["-n", "k8s.io", "containers", "ls", "-q"]))?;
     let log = node.snapshotter.log();
-    ensure!(log.lines().any(|line| line.contains("false index") && line.contains(container.trim())), "{log}");
+    ensure!(log.lines().any(|line| line.contains("false layer index") && line.contains(container.trim())), "{log}");
     ensure!(node.mirror_metric("nydus_p2p_swarm_quarantines_total", "")? == 1);
     let refused = format!("{:#}", output(&node, &image, "true").expect_err("the index is false"));
-    ensure!(refused.contains("has signed a false index"), "{refused}");
+    ensure!(refused.contains("has signed a false layer index"), "{refused}");
 
     // The manual's way out.
     node.containerd.remove_containers()?;

@@ -14,7 +14,7 @@ use crate::time::Time;
 use crate::view::Peer;
 
 impl Scheduler {
-    /// Quarantines a peer that the driver has found to have signed false sums of `object`.
+    /// Quarantines a peer that the driver has found to have signed false checksums of `object`.
     pub fn distrust(&mut self, now: Time, peer: Peer, object: Object) -> Vec<Command> {
         self.advance(now);
         self.quarantine(peer, Misbehavior::FalseAttestation, object.at(0));

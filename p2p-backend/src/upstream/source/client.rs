@@ -257,7 +257,7 @@ impl SourceClient {
         let url = response.url().clone();
         let too_long = || {
             self.invalid(format!(
-                "its answer exceeds the limit of {} MiB for a document; ask the source itself",
+                "its answer exceeds the limit of {} MiB for metadata; ask the source itself",
                 MAX_BODY >> 20
             ))
         };

@@ -69,7 +69,7 @@ impl Mirror {
             hash.update(&bytes);
             file.write_all(&bytes).await?;
         }
-        ensure!(hash.finish().to_string() == claim.sha256, "the index of sha256:{} is damaged", claim.layer);
+        ensure!(hash.finish().to_string() == claim.sha256, "the layer index of sha256:{} is damaged", claim.layer);
         Ok(file.flush().await?)
     }
 

@@ -67,7 +67,7 @@ impl PlainImages {
             REFUTED if !is_new => return Ok(false),
             REFUTED => {
                 return Err(SnapshotError::Image(format!(
-                    "a node of the cluster has signed a false index for a layer of {}: remove its containers and all images \
+                    "a node of the cluster has signed a false layer index for a layer of {}: remove its containers and all images \
                      with that layer, and pull them again",
                     record.labels.get(labels::IMAGE_REF).map_or("this image", String::as_str)
                 )));
@@ -186,7 +186,7 @@ impl PlainImages {
             tracing::warn!(
                 signer,
                 error = text::report(&*error),
-                "cannot have the signer of a false index quarantined"
+                "cannot have the signer of a false layer index quarantined"
             );
         }
         for (image, containers) in images {
@@ -195,7 +195,7 @@ impl PlainImages {
                 ?containers,
                 layer,
                 signer,
-                "this image rests on a false index; stop its containers, and remove it"
+                "this image rests on a false layer index; stop its containers, and remove it"
             );
         }
         Ok(())

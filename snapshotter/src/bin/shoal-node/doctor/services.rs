@@ -21,7 +21,7 @@ use crate::{http, journal, service};
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
 
-const RENEW_CREDENTIAL: &str = "pull the image again with a valid password: on Kubernetes with a pod that has \
+const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the image with a valid secret in a pod that has \
     `imagePullPolicy: Always`, or set snapshotter.watchSecrets";
 /// Seconds for which a failed read is a problem.
 const RECENT_FAILURE: u64 = 300;

@@ -132,7 +132,7 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
     });
     ensure!(
         status.await?.success(),
-        "the node has a problem; where the fix is `shoal-node install`, delete this pod instead"
+        "the node has a problem; see above. Only if the advice is to run `shoal-node install`, delete this pod instead"
     );
     Ok(())
 }
