@@ -131,6 +131,8 @@ pub enum Fault {
     Cut(u64),
     /// Sends a wrong byte at this offset of a file, once.
     Wrong(u64),
+    /// The same in every response.
+    AlwaysWrong(u64),
 }
 
 /// The switches and records of a server.
@@ -245,7 +247,10 @@ fn send_body(mut stream: &TcpStream, response: &Response, state: &Mutex<State>) 
         let fault = response.is_file.then(|| {
             let mut state = state.lock().unwrap();
             state.sent += part.len() as u64;
-            state.fault.take_if(is_due)
+            match state.fault {
+                Some(Fault::AlwaysWrong(at)) if span.contains(&at) => Some(Fault::Wrong(at)),
+                _ => state.fault.take_if(is_due),
+            }
         });
         match fault.flatten() {
             Some(Fault::Cut(at)) => {

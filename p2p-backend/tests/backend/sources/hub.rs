@@ -233,21 +233,9 @@ fn clients_recover_from_wrong_and_cut_bodies() {
 fn file_that_is_always_wrong_ends_in_an_error() {
     let origins = Origins::start();
     let (hub, node) = (&origins.hub, origins.node());
-    // The mock's fault hits one read. If the mirror reads twice for a request, it has the right bytes, and the test takes a new file.
-    for seed in 1..10 {
-        let content = Content::noise(seed, 3 * MIB);
-        let path =
-            format!("/hf/hub/org/model/resolve/{}/weights", hub.push("org/model", &[("weights", content.clone())]));
-        for failures in 0..8 {
-            hub.cdn.state().fault = Some(Fault::Wrong(20));
-            let answer = get(&node, &path, &[]);
-            if answer.status == 502 {
-                return assert!(failures >= 3 && answer.text().contains("other bytes than the hash"), "{answer:?}");
-            } else if answer.status != 429 && answer.is_complete {
-                assert_whole(&answer, &content);
-                break;
-            }
-        }
-    }
-    panic!("no file was given up");
+    hub.push("org/model", &[("weights", Content::noise(1, 3 * MIB))]);
+    hub.cdn.state().fault = Some(Fault::AlwaysWrong(20));
+    let answers: Vec<Answer> = (0..4).map(|_| get(&node, "/hf/hub/org/model/resolve/main/weights", &[])).collect();
+    assert!(answers[..3].iter().all(|answer| answer.status == 429 || !answer.is_complete), "{answers:?}");
+    assert!(answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"), "{answers:?}");
 }
