@@ -21,7 +21,7 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use crate::auth::keychain::Keychain;
 use crate::containerd::{Containerd, Image, Target, sockets};
-use crate::labels::{self, Content};
+use crate::labels;
 use crate::meta::{Kind, Location, Meta, Record, Repository};
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
@@ -103,8 +103,6 @@ type Outcome<T> = Result<T, Arc<ScanError>>;
 struct LazySnapshot {
     id: u64,
     chain: String,
-    /// The repository in the snapshot's labels. It needs a record only for kubelet's secret.
-    implied: Option<String>,
     repositories: Vec<Repository>,
 }
 
@@ -347,13 +345,13 @@ impl Repositories {
         *self.layers.lock().expect("not poisoned") = layers;
 
         let mut changed = Vec::new();
-        for LazySnapshot { id, chain, implied, repositories: before } in snapshots {
+        for LazySnapshot { id, chain, repositories: before } in snapshots {
             let mut repositories = before.clone();
             for (image, reference) in names.get(&chain).into_iter().flatten() {
                 let (name, secret) = (name_of(reference), self.keychain.find(reference));
                 if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
                     known.secret = secret.or(known.secret.take());
-                } else if implied.as_ref() != Some(&name) || secret.is_some() {
+                } else {
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
                         repositories.push(Repository { name, secret });
@@ -407,12 +405,10 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
         if record.kind != Kind::Committed || !content.is_image() {
             continue;
         }
-        // An eStargz layer may be below the images of other repositories, and never be mounted itself.
-        let own = labels::reference(&record.labels).filter(|_| content == Content::Bootstrap);
         found.push(LazySnapshot {
             id: record.id,
             chain: chain_id(&name, &record).to_owned(),
-            implied: own.as_ref().map(name_of),
+
             repositories: meta.repositories(record.id)?,
         });
     }

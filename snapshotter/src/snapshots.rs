@@ -168,6 +168,7 @@ impl Snapshots {
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
                 let made = inner.make_directories(id, kind == Kind::Active, owner);
                 let made = made.and_then(|()| inner.mark_lower(id, lower.as_ref()));
+                let made = made.and_then(|()| inner.mark_unconfirmed(id, &layer));
                 let made = made.and_then(|()| inner.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");

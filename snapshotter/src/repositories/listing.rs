@@ -8,7 +8,7 @@ use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions};
+use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions, name_of};
 use crate::containerd::{Image, Target};
 use crate::status::{SnapshotError, full_text};
 
@@ -104,14 +104,14 @@ impl Repositories {
         self.listings.known().images.clone()
     }
 
-    /// Whether an image has come from the repository of its name, and was not only tagged or loaded.
+    /// Whether an image has been pulled from the repository of `reference`, by whichever name it has now.
     pub(crate) async fn was_pulled(&self, image: &ScannedImage, reference: &Reference) -> Result<bool, SnapshotError> {
         let (namespace, digest) = image.target.content();
         let labels = async { Ok::<_, ScanError>(self.containerd().await?.labels(namespace, digest).await?) };
         let labels = labels.await.map_err(|error| {
             SnapshotError::Unavailable(format!("cannot ask containerd about {}: {}", image.name, full_text(&error)))
         })?;
-        Ok(super::was_pulled(&image.name, reference, &labels))
+        Ok(super::was_pulled(&name_of(reference), reference, &labels))
     }
 
     /// The work goes on if the caller leaves.

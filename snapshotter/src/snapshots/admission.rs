@@ -9,10 +9,12 @@
 //! | eStargz | its blob and table of contents | it is checked against its diff ID |
 //! | the top of a detected image | the repository or index in which the Nydus image was found | the same |
 //! | Nydus data without a bootstrap above, or an unpacked layer whose files belie its kind | annotations | it is refused: no diff ID covers annotations |
-//! | a Nydus bootstrap, which hides all below it | its annotation, unless it names a layer below as its blob | the same |
+//! | a Nydus bootstrap, which hides all below it | its annotation | the same |
 //! | a bootstrap without chunk digests | the registry of the first pull | it is refused |
 //!
 //! The others need no look at any image: indexes have computed their diff IDs.
+
+mod repository;
 
 use std::collections::BTreeSet;
 
@@ -46,8 +48,8 @@ enum Basis {
     Tar,
     /// The top of a Nydus image.
     Bootstrap {
-        /// Whether it names a layer below as its blob. Then the chain ID shows that the author made a Nydus image, and no annotation can
-        /// dispute that.
+        /// Whether it names a layer below as its blob. Then the chain ID shows that the author made a Nydus image, so
+        /// only an image that is already known can dispute it.
         is_evident: bool,
         /// Whether only its registry vouches for the data.
         is_unverified: bool,
@@ -86,7 +88,7 @@ impl Snapshots {
         let images = match &layers[..] {
             [] => return Ok(()),
             [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false }, .. }, _)] => {
-                self.images_for_bootstrap(layer).await
+                self.images_for_bootstrap(layer, namespace).await
             }
             _ => self.inner.daemons.repositories().current_images().await,
         };
@@ -94,10 +96,9 @@ impl Snapshots {
         for (layer, verdict) in layers {
             let listed = images.as_deref().unwrap_or_default();
             let parties = layer.parties(listed);
-            if let Some(repository) = layer.forged_repository(listed) {
-                let fault =
-                    format!("names {repository} as its repository by an annotation, and was not pulled from there:");
-                return Err(SnapshotError::Image(layer.refusal(&parties, &fault)));
+            layer.refuse_annotated_repository(listed)?;
+            if labels::content(&layer.record.labels) == Content::Bootstrap {
+                self.confirm_repository(&layer, listed).await?;
             }
             if let Basis::Bootstrap { is_evident, is_unverified } = layer.basis {
                 if (is_unverified || !is_evident) && matches!(images, Err(Unlisted::Failing)) {
@@ -155,43 +156,15 @@ impl Snapshots {
 
     /// The start of an ordinary Nydus image must not depend on containerd's API. So that is asked only if a known image would refuse the
     /// layer, because the image may have been removed since.
-    async fn images_for_bootstrap(&self, layer: &Unproved) -> Listed {
+    async fn images_for_bootstrap(&self, layer: &Unproved, namespace: Option<&str>) -> Listed {
         let repositories = self.inner.daemons.repositories();
         let known = repositories.known_images().await;
-        match layer.forged_repository(&known) {
-            Some(_) => repositories.current_images().await.or(Ok(known)),
-            None => Ok(known),
+        let is_contradicted = matches!(layer.parties(&known).doubt(namespace), Some(Doubt::Contradicted(_)));
+        if is_contradicted || layer.refuse_annotated_repository(&known).is_err() {
+            repositories.current_images().await.or(Ok(known))
+        } else {
+            Ok(known)
         }
-    }
-
-    /// Fails if an image of `namespace` would get unverified data from a registry other than its own.
-    async fn require_one_registry(
-        &self,
-        layer: &Unproved,
-        images: &[ScannedImage],
-        namespace: Option<&str>,
-    ) -> Result<()> {
-        let repositories = self.inner.daemons.repositories();
-        // An image without labels has its repository from the scan.
-        repositories.refresh().await;
-        let record = layer.record.clone();
-        let Some(first) = self.blocking(move |inner| inner.meta.first_repository(&record)).await? else {
-            return Ok(());
-        };
-        for (image, _) in layer.holders(images) {
-            let Ok(reference) = image.name.parse::<Reference>() else { continue };
-            let counts = namespace.is_none_or(|namespace| namespace == image.target.namespace);
-            if counts && reference.registry() != first.registry() && repositories.was_pulled(image, &reference).await? {
-                let fault = format!(
-                    "has no chunk digests, so nothing shows that {} sends the bytes of {}; convert the image with nydusify, \
-                     or use it from one registry:",
-                    first.registry(),
-                    image.name
-                );
-                return Err(SnapshotError::Image(layer.refusal(&layer.parties(images), &fault)));
-            }
-        }
-        Ok(())
     }
 
     /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
@@ -280,21 +253,11 @@ impl Unproved {
         parties
     }
 
-    /// Returns the snapshot's repository if an annotation has chosen it: the image would read there with the node's credential.
-    fn forged_repository(&self, images: &[ScannedImage]) -> Option<String> {
-        let own = name_of(&labels::reference(&self.record.labels)?);
-        let holders = self.holders(images);
-        let is_annotated = holders.iter().any(|(_, layer)| layer.named_repository.as_ref() == Some(&own));
-        let is_from_there = |image: &ScannedImage| image.name.parse().is_ok_and(|image| name_of(&image) == own);
-        (is_annotated && !holders.iter().any(|(image, _)| is_from_there(image))).then_some(own)
-    }
-
     /// Whether a pull of `image` would have given the snapshot the same files. Annotations may have set the snapshot's labels, but it
     /// was built from those.
     fn agrees(&self, image: &ScannedImage, layer: &Description) -> bool {
         let own = &self.record.labels;
         match &self.basis {
-            Basis::Bootstrap { is_evident: true, .. } => true,
             Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. } => layer.content == labels::content(own),
             Basis::Estargz { parent } => {
                 layer.content == Content::Files

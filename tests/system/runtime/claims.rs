@@ -461,25 +461,29 @@ async fn annotation_chooses_no_repository() -> Result<()> {
         let layers = [plain("base", liar)?, annotated(&private[1], &key, &fixture.name("private"))];
         fixture.push(liar, &layers).await?;
         fixture.pull(liar).await?;
-        ensure!(fixture.read(&layers).is_err(), "CRI's labels replace the annotation");
 
         // A client without labels of its own passes the annotations on.
         let top = chain_id(&layers);
         let forged = format!("containerd.io/snapshot/cri.image-ref={}", fixture.name("private"));
         fixture.ctr(CRI, &["snapshots", "--snapshotter", "nydus", "label", &top, &forged])?;
-        fixture.ensure_refused(CRI, &layers, liar, "as its repository by an annotation")?;
+        fixture.ensure_refused(CRI, &layers, liar, "was not pulled from there")?;
+
+        // The snapshot keeps those labels for an image without the annotation.
+        let heir = format!("{liar}-heir");
+        fixture.deploy(&heir, &[layers[0].clone(), private[1].clone()]).await?;
+        fixture.remove(liar).await?;
+        fixture.ensure_refused(CRI, &layers, &heir, "was not pulled from there")?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copy_without_annotations_blocks_no_nydus_image() -> Result<()> {
+async fn bootstrap_that_names_its_base_is_disputed_too() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-stripped", &[])? else { return Ok(()) };
     let layers = fixture.raw_image("right")?;
     fixture.deploy("app", &layers).await?;
     fixture.deploy("stripped", &layers.clone().map(|layer| Layer { annotations: [].into(), ..layer })).await?;
-    ensure!(fixture.read(&layers)? == "right");
-    Ok(())
+    fixture.ensure_refused(CRI, &layers, "stripped", "either may be false")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -515,8 +519,12 @@ async fn raw_tar_serves_no_image_of_other_registry() -> Result<()> {
     fixture.deploy("promoted", &layers).await?;
     fixture.ctr(CRI, &["images", "tag", &fixture.name("first"), "tagged.invalid/app:1"])?;
     ensure!(fixture.read(&layers)? == "wrong", "an image trusts its own registry");
-    let _other = fixture.fetch_from_other_registry(CRI, &layers).await?;
-    fixture.ensure_refused(CRI, &layers, "first", "has no chunk digests")
+    let other = fixture.fetch_from_other_registry(CRI, &layers).await?;
+    fixture.ensure_refused(CRI, &layers, "first", "has no chunk digests")?;
+
+    // The data is in the content store now, so the tag may as well have come from an archive.
+    fixture.ctr(CRI, &["images", "rm", &format!("{}/copy:1", other.host)])?;
+    fixture.ensure_refused(CRI, &layers, "first", "sends the bytes of tagged.invalid")
 }
 
 #[tokio::test(flavor = "multi_thread")]
