@@ -1,6 +1,6 @@
 //! Collections: the files at a URL, such as a model, an OCI artifact, a folder of a bucket, or what a caller has put.
 //!
-//! A [`Listing`] names each file's object and origin, so the ordinary download path reads it.
+//! A [`listing`] names each file's object and origin, so the ordinary download path reads it.
 //! A listing grants nothing: each file is admitted.
 
 pub(crate) mod address;

@@ -150,7 +150,11 @@ impl Mirror {
 
     /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
     pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
-        let settings = Settings::new(config, extra);
+        // Boxed: this future is large, and would be copied into each one around it.
+        Box::pin(Self::of_settings(Settings::new(config, extra))).await
+    }
+
+    async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
         let metrics = Arc::new(Metrics::new());
         let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
         let dir = settings.data_dir.clone();

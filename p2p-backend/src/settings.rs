@@ -125,7 +125,7 @@ impl Settings {
             mirrors: config.mirrors,
             registries: config.registries,
             swarm: config.swarm,
-            ..extra.file
+            ..*extra.file
         }
     }
 

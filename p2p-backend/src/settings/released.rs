@@ -338,7 +338,8 @@ impl Config {
 pub struct ExtraConfig {
     /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
-    pub(crate) file: Settings,
+    /// Boxed, because callers keep copies of this in their futures.
+    pub(crate) file: Box<Settings>,
 }
 
 impl Default for ExtraConfig {
@@ -349,7 +350,7 @@ impl Default for ExtraConfig {
 
 impl ExtraConfig {
     fn of(file: Settings) -> Self {
-        Self { whole_blob: file.timeouts.whole_blob, file }
+        Self { whole_blob: file.timeouts.whole_blob, file: Box::new(file) }
     }
 
     /// Reads `path`, which must be a valid [`Config`].
