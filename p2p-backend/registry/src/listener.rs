@@ -12,6 +12,7 @@ mod watched;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,6 +99,7 @@ impl HttpServer {
             // A wait holds up all callers in the kernel's queue, so only the node's own may cause one.
             let slot = if is_own_address { slots.wait_for(from.ip()).await } else { slots.for_connection(from.ip()) };
             let Some(slot) = slot else { continue };
+            slot.activity.set_socket(Some(stream.as_raw_fd()));
             let connection = Connection::new(slot, is_local, self.silence);
             let stream = Watched { stream: wrap(stream), activity: connection.slot.activity.clone() };
             connections.spawn(routes.clone().serve(stream, connection, quit.clone()));

@@ -3,9 +3,11 @@
 //! hyper's own timeout for headers covers neither the detection of the protocol nor HTTP/2, and is also its timeout for idle connections.
 
 use std::net::IpAddr;
+use std::os::fd::RawFd;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use nix::sys::socket::{MsgFlags, recv};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +33,9 @@ struct State {
     requests: usize,
     /// The end of a response may wait in hyper's buffer after its request is over.
     is_write_blocked: bool,
+    first_read: Option<Instant>,
+    /// While it is open.
+    socket: Option<RawFd>,
 }
 
 /// What a connection does apart from its open requests.
@@ -49,7 +54,14 @@ impl State {
 
 impl Activity {
     pub(super) fn new(from: IpAddr) -> Self {
-        let state = State { phase: Phase::Head, since: Instant::now(), requests: 0, is_write_blocked: false };
+        let state = State {
+            phase: Phase::Head,
+            since: Instant::now(),
+            requests: 0,
+            is_write_blocked: false,
+            first_read: None,
+            socket: None,
+        };
         Self { from, displaced: CancellationToken::new(), state: Mutex::new(state) }
     }
 
@@ -74,8 +86,19 @@ impl Activity {
         lock(&self.state).phase = Phase::Tunnel;
     }
 
+    pub(super) fn set_socket(&self, socket: Option<RawFd>) {
+        lock(&self.state).socket = socket;
+    }
+
+    /// Whether the caller has sent bytes that this process has not read yet. On a busy node that can last longer than any grace.
+    pub(super) fn has_unread(&self) -> bool {
+        let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
+        lock(&self.state).socket.is_some_and(|socket| recv(socket, &mut [0], flags) == Ok(1))
+    }
+
     pub(super) fn note_read(&self) {
         let mut state = lock(&self.state);
+        state.first_read.get_or_insert_with(Instant::now);
         match state.phase {
             Phase::KeepAlive if !state.is_busy() => state.phase = Phase::Head,
             Phase::Tunnel => {}
@@ -100,7 +123,8 @@ impl Activity {
         const TUNNEL_GRACE: Duration = Duration::from_secs(3);
         let state = lock(&self.state);
         let grace = if state.phase == Phase::Tunnel { TUNNEL_GRACE } else { GRACE };
-        (!state.is_busy()).then(|| state.since + grace)
+        let since = state.first_read.map_or(state.since, |read| read.max(state.since));
+        (!state.is_busy()).then(|| since + grace)
     }
 
     pub(super) async fn timed_out(&self, silence: Duration) {

@@ -4,7 +4,7 @@
 //! an address that would still have as many as its own.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -148,7 +148,11 @@ impl Table {
             let gives_way = if idle_since.is_some() { theirs >= own } else { theirs > own + 1 };
             gives_way.then_some((idle_since.is_some(), theirs, Reverse(idle_since), *number))
         });
-        candidates.max().map(|(.., number)| number)
+        // A look at a socket is a system call, so only the best candidates get one.
+        let mut candidates = BinaryHeap::from_iter(candidates);
+        std::iter::from_fn(|| candidates.pop())
+            .find(|(_, theirs, _, number)| *theirs > own + 1 || !self.taken[number].has_unread())
+            .map(|(.., number)| number)
     }
 }
 

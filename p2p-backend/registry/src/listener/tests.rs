@@ -123,3 +123,19 @@ async fn concurrent_requests_take_a_slot_each() {
     requests.pop();
     assert!(slots.wait_for(pod(1)).await.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn connection_with_unread_request_is_not_idle() {
+    let slots = slots(1);
+    let slot = slots.for_connection(pod(1)).unwrap();
+    let (mut caller, stream) = tokio::net::UnixStream::pair().unwrap();
+    slot.activity.set_socket(Some(stream.as_raw_fd()));
+    let mut stream = Watched { stream, activity: slot.activity.clone() };
+    caller.write_all(b"G").await.unwrap();
+    sleep(SECOND).await;
+    assert!(slots.for_connection(pod(1)).is_none());
+    stream.read_u8().await.unwrap();
+    assert!(slots.for_connection(pod(1)).is_none(), "the request is being parsed");
+    sleep(SECOND).await;
+    assert!(slots.for_connection(pod(1)).is_some());
+}

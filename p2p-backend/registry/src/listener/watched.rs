@@ -17,6 +17,13 @@ pub(super) struct Watched<S> {
     pub(super) activity: Arc<Activity>,
 }
 
+impl<S> Drop for Watched<S> {
+    fn drop(&mut self) {
+        // The descriptor's number is about to be reused.
+        self.activity.set_socket(None);
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
