@@ -79,7 +79,8 @@ impl Snapshots {
         for (image, _) in layer.holders(images) {
             let Ok(reference) = image.name.parse::<Reference>() else { continue };
             let counts = namespace.is_none_or(|namespace| namespace == image.target.namespace);
-            if !counts || reference.registry() == first.registry() {
+            // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
+            if !counts || image.name.starts_with("sha256:") || reference.registry() == first.registry() {
                 continue;
             }
             // Any other name is only a tag of the first image.
