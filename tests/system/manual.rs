@@ -117,8 +117,7 @@ fn key_parts(page: &str) -> BTreeSet<String> {
 
 #[test]
 fn mirror_keys_have_entries() -> Result<()> {
-    let modules =
-        ["p2p-backend/src/mirror/config.rs", "p2p-backend/src/mirror/config", "p2p-backend/src/cluster/config.rs"];
+    let modules = ["p2p-backend/src/settings.rs", "p2p-backend/src/settings", "p2p-backend/src/cluster/config.rs"];
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&section("Mirror")?))
 }
 
