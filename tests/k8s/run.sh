@@ -4,7 +4,7 @@
 # Without arguments: all scenes of scenes.sh on containerd 2.1, then install, rollout and uninstall on 1.7. Each scene installs the
 # chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
-#   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, and `lab.sh down` ends it
+#   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 repository=$PWD
@@ -29,15 +29,16 @@ failed=0
 play() {
   local scene status start
   export CTD=$1
-  [ -e "$K8S_STATE/prepared" ] || { lab down; prepare; }
   for scene in "${@:2}"; do
+    [ -e "$K8S_STATE/prepared" ] || { lab down; prepare; }
     start=$SECONDS
     # Not as a condition, in which bash would ignore the scene's failed commands.
     set +e
     (set -eE; trap 'echo "failed: $BASH_COMMAND, in ${FUNCNAME[*]}, lines $LINENO ${BASH_LINENO[*]}" >&2' ERR; cd "$K8S_STATE/work"; "scene_$scene")
     status=$?
     set -e
-    [ $status = 0 ] || { failed=1; diagnose || true; }
+    # A failed scene leaves pods and settings behind, so the next one gets a new lab.
+    [ $status = 0 ] || { failed=1; diagnose || true; rm "$K8S_STATE/prepared"; }
     echo "scene $scene on containerd $CTD: $([ $status = 0 ] && echo green || echo FAILED), $((SECONDS - start)) s"
   done
 }
