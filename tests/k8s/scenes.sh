@@ -348,7 +348,7 @@ scene_sources() {
     kubectl delete pod $name
   done
   [ "$(egress $name)" -le $((size * 105 / 100)) ]
-  says 'source open' on n1 'nydusctl cache ls'
+  says "https://$registry/v2/$name/blobs/sha256%3A${layer#*:} " on n1 'nydusctl cache ls'
   chart
 }
 
