@@ -5,3 +5,4 @@ pub mod layers;
 pub mod needs;
 pub mod sources;
 pub mod stores;
+pub mod wait;

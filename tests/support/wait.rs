@@ -1,0 +1,72 @@
+//! Waits for events that can only be polled.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+/// Turns a hang into a failure. No healthy run comes near it, however busy the machine is.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// What a condition returns: a `bool`, an `Option` with what it has found, or either in a `Result`, whose error ends the wait.
+pub trait Outcome {
+    /// What the wait returns.
+    type Found;
+
+    /// Returns `None` while the event has not happened.
+    fn found(self) -> Result<Option<Self::Found>>;
+}
+
+impl Outcome for bool {
+    type Found = ();
+
+    fn found(self) -> Result<Option<()>> {
+        Ok(self.then_some(()))
+    }
+}
+
+impl<T> Outcome for Option<T> {
+    type Found = T;
+
+    fn found(self) -> Result<Option<T>> {
+        Ok(self)
+    }
+}
+
+impl<O: Outcome> Outcome for Result<O> {
+    type Found = O::Found;
+
+    fn found(self) -> Result<Option<O::Found>> {
+        self?.found()
+    }
+}
+
+/// Polls `condition` until it holds. `what` completes the message "gave up waiting for …".
+pub fn until<O: Outcome>(what: &str, mut condition: impl FnMut() -> O) -> Result<O::Found> {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = condition().found()? {
+            return Ok(found);
+        }
+        std::thread::sleep(pause(what, start)?);
+    }
+}
+
+/// Like [`until`], and lets the runtime's other tasks run meanwhile.
+pub async fn until_async<O: Outcome>(what: &str, mut condition: impl AsyncFnMut() -> O) -> Result<O::Found> {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = condition().await.found()? {
+            return Ok(found);
+        }
+        tokio::time::sleep(pause(what, start)?).await;
+    }
+}
+
+/// Pauses grow with the wait, since many conditions start a process.
+fn pause(what: &str, start: Instant) -> Result<Duration> {
+    let waited = start.elapsed();
+    ensure!(waited < PATIENCE, "gave up waiting for {what} after {PATIENCE:?}");
+    Ok((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE))
+}
