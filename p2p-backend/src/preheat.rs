@@ -27,6 +27,7 @@ use crate::collections::{Caller, Collections, Error};
 use crate::origin::Origin;
 use crate::peers::{Peers, Unanswered, host_name};
 use crate::proxy::Proxy;
+use crate::proxy::naming::Naming;
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
 use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
@@ -92,7 +93,7 @@ pub(crate) struct Preheater {
     peers: Arc<Peers>,
     lister: Arc<Lister>,
     reader: Arc<Reader>,
-    proxy: Arc<Proxy>,
+    naming: Arc<Naming>,
     catalog: Arc<Catalog>,
     worker: Arc<Worker>,
 }
@@ -109,7 +110,7 @@ impl Preheater {
             peers: services.peers.clone(),
             lister: collections.lister.clone(),
             reader: collections.reader.clone(),
-            proxy: proxy.clone(),
+            naming: proxy.naming.clone(),
             catalog: catalog.clone(),
             worker: worker.clone(),
         })
@@ -133,7 +134,7 @@ impl Preheater {
             }
         }
         if let Address::Artifact { registry, repository, revision } = &listing.address {
-            self.proxy.publish_if_public(registry, repository, revision);
+            self.naming.publish_if_public(registry, repository, revision);
         }
         self.peers.await_joining(JOINING).await;
         let (own, mut others) = self.peers.members();

@@ -1,14 +1,14 @@
 //! Serves registry requests: parses the target and the caller, then dispatches.
 
 mod admission;
-mod blob;
+pub(crate) mod blob;
 mod challenged;
 pub(crate) mod failure;
 pub(crate) mod listener;
 pub(crate) mod logins;
 mod manifest;
 mod manifest_cache;
-mod naming;
+pub(crate) mod naming;
 mod outage;
 pub(crate) mod prefixed;
 mod profile;
@@ -18,9 +18,8 @@ mod tags;
 mod tunnel;
 mod unread;
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -35,27 +34,27 @@ use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cache::store::Store;
+use crate::cache::lock;
 use crate::counters::{Metrics, ResponseLabels};
-use crate::documents::Documents;
-use crate::names::Names;
 use crate::origin::{Credential, Origin};
 use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
 use crate::services::Services;
 use crate::settings::Settings;
-use crate::tasks::Tasks;
-use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::upstream::{Call, Upstreams};
-use admission::{Checks, ContentRequest};
+use admission::{Admission, ContentRequest};
+use blob::Blobs;
 use challenged::Challenged;
 use failure::{Failure, Resource};
-use manifest_cache::Manifests;
-use outage::Repositories;
+use manifest::Manifests;
+use naming::Naming;
+use outage::Outages;
+use profile::Profiles;
+use public::PublicRecords;
 use request::{ParsedRequest, RequestParser, Target};
-use tags::Tags;
+use tunnel::Tunnels;
 
 /// Maximum number of concurrent requests.
 const MAX_REQUESTS: usize = 1024;
@@ -69,80 +68,72 @@ pub(crate) static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
      application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*",
 );
 
-/// State shared by the request handlers.
+/// The registry front end. Other front ends and features use its public parts.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    pub(crate) parser: RequestParser,
-    driver: Arc<Driver>,
-    store: Arc<Store>,
+    pub(crate) parser: Arc<RequestParser>,
+    pub(crate) blobs: Arc<Blobs>,
+    pub(crate) naming: Arc<Naming>,
+    pub(crate) records: Arc<PublicRecords>,
+    manifests: Arc<Manifests>,
+    outages: Arc<Outages>,
+    profiles: Arc<Profiles>,
+    tunnels: Arc<Tunnels>,
+
     upstreams: Arc<Upstreams>,
-    documents: Arc<Documents>,
-    names: Arc<Names>,
     scopes: Arc<Scopes>,
     metrics: Arc<Metrics>,
-    tasks: Tasks,
     keys: AuthKeys,
-
-    manifests: Mutex<Manifests>,
-    tags: Mutex<Tags>,
-    repositories: Mutex<Repositories>,
-    checks: Mutex<Checks>,
-    /// Registries whose last request timed out, and when.
-    silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
     requests: Arc<Semaphore>,
-    headers_within: Duration,
-    stall: Duration,
     prefetch: bool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Proxy {
     pub(crate) fn new(services: &Services, settings: &Settings, parser: RequestParser) -> Arc<Self> {
+        let parser = Arc::new(parser);
+        let requests = Arc::new(Semaphore::new(MAX_REQUESTS));
+        let outages = Outages::new(services);
+        let records = PublicRecords::new(services, &parser);
+        let admission = Admission::new(services, settings, &outages, &records);
+        let manifests = Manifests::new(services, &admission, &outages, &records);
         Arc::new(Self {
+            blobs: Blobs::new(services, settings, &admission, &requests),
+            naming: Naming::new(services, &parser, &manifests),
+            profiles: Profiles::new(services, settings, &admission),
+            tunnels: Tunnels::new(services, &parser),
             parser,
-            driver: services.driver.clone(),
-            store: services.store.clone(),
+            records,
+            manifests,
+            outages,
             upstreams: services.upstreams.clone(),
-            documents: services.documents.clone(),
-            names: services.names.clone(),
             scopes: services.scopes.clone(),
             metrics: services.metrics.clone(),
-            tasks: services.tasks.clone(),
             keys: services.keys,
-            manifests: Mutex::default(),
-            tags: Mutex::default(),
-            repositories: Mutex::default(),
-            checks: Mutex::default(),
-            silent: Mutex::default(),
             challenged: Mutex::default(),
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            headers_within: settings.timeouts.headers,
-            stall: settings.timeouts.stall,
+            requests,
             prefetch: settings.prefetch,
         })
     }
 
     pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
         let head = request.method() == Method::HEAD;
-        let asked = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         let namespace = namespace(request.uri());
-        let about = match &asked.1 {
+        let about = match &path {
             path if path.contains("/blobs/") => Resource::Blob,
             path if path.contains("/manifests/") => Resource::Manifest,
             _ => Resource::Repository,
         };
         let (kind, outcome) = if request.method() == Method::CONNECT {
-            ("other", self.tunnel(request).await)
+            ("other", self.tunnels.tunnel(request).await)
         } else {
             let (request, body) = request.into_parts();
             self.respond(&request, body).await
         };
         let mut answer = outcome.unwrap_or_else(|failure| {
-            tracing::debug!(method = %asked.0, path = asked.1, status = %failure.status(), %failure, "refused");
+            tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
             failure.answer(head, about)
         });
         if let Some(namespace) = namespace {
@@ -171,17 +162,17 @@ impl Proxy {
                         let answer = self.execute(&parsed, &request.headers, body, permit).await;
                         let answer = match answer {
                             Err(failure) if failure.is_outage() => {
-                                self.recorded_manifest(&parsed, &failure).await.ok_or(failure)
+                                self.manifests.recorded_manifest(&parsed, &failure).await.ok_or(failure)
                             }
                             answer => answer,
                         };
-                        let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
+                        let answer = answer.map_err(|failure| self.outages.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| apply_preconditions(&request.headers, answer))
                     }
                     Err(_) => Err(Failure::Overloaded),
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
-                outcome.iter().for_each(|answer| self.note_names(&parsed, answer.headers()));
+                outcome.iter().for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
                 (kind, outcome)
             }
         }
@@ -247,13 +238,15 @@ impl Proxy {
         match &parsed.target {
             Target::Ping => self.forward(parsed, registry, "", "/v2/", headers, permit).await,
             Target::Other { repo, path } => self.forward(parsed, registry, repo, path, headers, permit).await,
-            Target::Blob { repo, digest } => self.blob(&content(repo, digest, "blobs"), headers, permit).await,
-            Target::Manifest { repo, digest } => self.manifest(&content(repo, digest, "manifests"), headers).await,
+            Target::Blob { repo, digest } => self.blobs.blob(&content(repo, digest, "blobs"), headers, permit).await,
+            Target::Manifest { repo, digest } => {
+                self.manifests.manifest(&content(repo, digest, "manifests"), headers).await
+            }
             Target::Profile { repo, digest } => match body {
-                Some(body) => self.put_profile(&content(repo, digest, "blobs"), body).await,
-                None => self.profile(&content(repo, digest, "blobs")).await,
+                Some(body) => self.profiles.put_profile(&content(repo, digest, "blobs"), body).await,
+                None => self.profiles.profile(&content(repo, digest, "blobs")).await,
             },
-            Target::Tag { repo, tag } => self.tag(parsed, registry, repo, tag, caller, headers).await,
+            Target::Tag { repo, tag } => self.manifests.tag(parsed, registry, repo, tag, caller, headers).await,
         }
     }
 

@@ -14,7 +14,7 @@ use nydus_scheduler::grid::{Check, PIECE};
 
 use crate::cache::document::seconds_since_1970;
 use crate::cache::lock;
-use crate::cache::store::Store;
+use crate::cache::store::{Inspector, Store};
 use crate::collections::ledger::{Ledger, Reservation};
 use crate::collections::lister::Lister;
 use crate::collections::listing::{Listing, Shape};
@@ -178,7 +178,7 @@ impl Puts {
             self.ledger.records().iter().flat_map(|record| record.digests()).map(|(blob, _)| blob).collect();
         let store = self.store.clone();
         let idle_since = seconds_since_1970().saturating_sub(SWEEP_INTERVAL.as_secs());
-        let mut blobs = self.tasks.blocking(move || store.list()).await;
+        let mut blobs = self.tasks.blocking(move || Inspector::of(&store).list()).await;
         blobs.retain(|(digest, blob, _)| {
             Object(*digest).check() == Check::Put && !named.contains(digest) && blob.last_read <= Some(idle_since)
         });

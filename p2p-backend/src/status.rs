@@ -18,7 +18,7 @@ use nydus_registry::control::status::{Cluster, Node, NodeState, Traffic};
 use nydus_scheduler::Peer;
 
 use crate::cache::lock;
-use crate::cache::store::Store;
+use crate::cache::store::{Inspector, Store};
 use crate::cluster::member::{Member, Standing};
 use crate::cluster::{DocumentRequest, PeerRoute};
 use crate::counters::{Metrics, SourceLabel};
@@ -26,6 +26,7 @@ use crate::documents::Documents;
 use crate::names::{MAX_BLOBS, Names, key};
 use crate::peers::{Peers, Unanswered, host_name};
 use crate::proxy::Proxy;
+use crate::proxy::naming::Naming;
 use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
@@ -57,7 +58,7 @@ pub(crate) struct Status {
     peers: Arc<Peers>,
     metrics: Arc<Metrics>,
     tasks: Tasks,
-    proxy: Arc<Proxy>,
+    naming: Arc<Naming>,
     overview: Arc<Overview>,
     symptoms: Mutex<Symptoms>,
     /// The members that have vanished without leaving, and since when.
@@ -84,7 +85,7 @@ impl Status {
             peers: services.peers.clone(),
             metrics: services.metrics.clone(),
             tasks: services.tasks.clone(),
-            proxy: proxy.clone(),
+            naming: proxy.naming.clone(),
             overview: Overview::new(services),
             symptoms: Mutex::default(),
             lost: Mutex::default(),
@@ -102,7 +103,7 @@ impl Status {
         loop {
             tokio::time::sleep(TEND_INTERVAL).await;
             lock(&self.symptoms).observe(&self.metrics);
-            self.proxy.settle_names();
+            self.naming.settle_names();
             self.names.save(&self.documents).await;
             self.lost().await;
         }
@@ -191,13 +192,13 @@ impl Status {
         let mut problems = self.overview.status().map(|diagnosis| diagnosis.problems).unwrap_or_default();
         problems.extend(lock(&self.symptoms).observe(metrics));
         problems.extend(self.upstreams.links().problems());
-        let mut blobs = self.store.list();
+        let mut blobs = Inspector::of(&self.store).list();
         blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
         let fetching =
             self.driver.fetching().into_iter().take(MAX_TRANSFERS).map(|(digest, (is_prefetch, reads_origin))| {
                 Fetching { blob: key(&[&digest.0]), is_prefetch, reads_origin }
             });
-        self.proxy.settle_names();
+        self.naming.settle_names();
         Summary {
             name: host_name(),
             traffic,

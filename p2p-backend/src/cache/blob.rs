@@ -4,33 +4,86 @@
 //! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
 //!
 //! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
+//!
+//! The first pass over a large blob bypasses the page cache, because its caller keeps the bytes. A piece that is read again is in
+//! demand, and stays there.
+//!
+//! A piece that nydusd has in its cache byte for byte is offloaded: its blocks are freed, and it is read from there.
+//! It stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
+//! nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in nydusd's place.
+//! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums. For a scoped blob its sha256 follows.
 
-mod offload;
-mod reading;
-
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write as _};
 use std::ops::{Deref, Range};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 use nydus_rafs::Digest;
-use nydus_registry::{input, uncached};
+use nydus_registry::offload::{Listing, Name, Request};
+use nydus_registry::{input, private, uncached};
 use nydus_scheduler::Object;
+use serde::{Deserialize, Serialize};
 
-use super::files::{BlobDir, BlobFiles, Stamp, is_small};
+use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::Summary;
+use super::inflight::FetchGroup;
+use super::map::Map;
+use super::pieces::{Claim, PIECE, PieceSource, Sum, Table};
 use super::{buffers, lock};
-use crate::cache::map::Map;
-use crate::cache::pieces::{Claim, PIECE, PieceSource, Sum, Table};
-use offload::Offload;
-pub(crate) use reading::Access;
 
 /// From this size on a blob bypasses the page cache, and may be offloaded.
 const LARGE: u64 = 32 << 20;
+
+/// A piece is in demand if it is read twice without a pause of this length.
+const DEMAND_WINDOW: Stamp = 60_000_000;
+
+/// How the disk is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Buffered,
+    /// The whole piece, past the page cache.
+    Bulk,
+    /// The same, and it is compared with its sum even if it has matched before.
+    Check,
+}
+
+/// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
+const QUIET: Stamp = 20_000_000;
+/// Unanswered questions in a row after which nydusd counts as gone: more than a restart or a boot takes.
+const MAX_FAILURES: u32 = 15;
+
+const _: () = assert!(PIECE == nydus_registry::offload::PIECE);
+
+#[derive(Debug, Default)]
+struct Offload {
+    saved: Saved,
+    /// By which nydusd, containerd and the operator know a scoped blob.
+    sha256: Option<Digest>,
+    /// The file is out of date.
+    is_dirty: bool,
+    /// That of the last listing, unless the blob has gained pieces since.
+    version: Option<u64>,
+    asked: Stamp,
+    failures: u32,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Saved {
+    daemon: Option<Name>,
+    pieces: BTreeSet<u64>,
+}
+
+impl Offload {
+    /// The piece has become absent, or has been written.
+    fn forget(&mut self, piece: u64) {
+        self.is_dirty |= self.saved.pieces.remove(&piece);
+        self.version = None;
+    }
+}
 
 /// A blob in the cache.
 #[derive(Debug)]
@@ -244,7 +297,8 @@ impl Blob {
         source: PieceSource,
         also: impl FnOnce(),
     ) -> Result<(), (Claim, io::Error)> {
-        let (piece, sum) = (claim.piece(), claim.inflight().sum());
+        let piece = claim.piece();
+        let sum = claim.inflight().sum();
         let writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
         if let Err(error) = self.store(piece, &claim.inflight().segments(), &sum) {
             drop(writing);
@@ -369,6 +423,279 @@ impl Blob {
         }
         files.map.iter().try_for_each(|map| Map::record(map, piece, Some(sum)))
     }
+
+    /// Records a read of a piece from `offset` on, which `is_long` if the caller wants much; returns how it is to be done.
+    pub(super) fn begin_read(&self, piece: u64, offset: u64, is_long: bool) -> Access {
+        let Some(usage) = self.usage.get(piece as usize) else { return Access::Buffered };
+        let is_recent = usage.read_at.load(Ordering::Relaxed) + DEMAND_WINDOW > self.files.dir.now();
+        let before = if is_recent { usage.passes.load(Ordering::Relaxed) } else { 0 };
+        let passes = before.saturating_add((offset == self.extent(piece).start).into());
+        usage.passes.store(passes, Ordering::Relaxed);
+        self.touch(piece);
+        if is_long && passes < 2 && self.is_large() { Access::Bulk } else { Access::Buffered }
+    }
+
+    /// Like [`Blob::read`], but only from memory; never blocks. None does not imply that the piece is absent.
+    pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<Bytes> {
+        let punches = self.punches.load(Ordering::SeqCst);
+        let (sum, checked) = self.ready(piece)?;
+        if let Some(whole) = self.is_large().then(|| self.files.dir.recent.get(&sum)).flatten() {
+            return Some(part(&whole, self.extent(piece).start, within));
+        }
+        let files =
+            self.files.if_open().filter(|_| checked && access == Access::Buffered && !self.is_offloaded(piece))?;
+        let read = |bytes: &mut [u8]| uncached::read_cached(&files.data, bytes, within.start).then_some(()).ok_or(());
+        let bytes = buffers::filled(usize::try_from(within.end - within.start).ok()?, read).ok();
+        bytes.filter(|_| self.punches.load(Ordering::SeqCst) == punches)
+    }
+
+    /// Reads `within` (offsets in the blob, inside `piece`); blocks.
+    ///
+    /// None if the piece is absent, unreadable or corrupt. It is absent afterwards, unless only descriptors were lacking.
+    pub(crate) fn read(&self, piece: u64, within: Range<u64>, access: Access) -> Option<Bytes> {
+        match self.read_checked(piece, &within, access)? {
+            Ok(Some(bytes)) => return Some(bytes),
+            Ok(None) => {
+                tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
+            }
+            Err(error) if lacks_descriptors(&error) => {
+                tracing::warn!(blob = %self.digest, %error, "could not open a cached blob; raise the limit of open files");
+                return None;
+            }
+            Err(error) if self.is_offloaded(piece) => {
+                tracing::debug!(blob = %self.digest, piece, %error, "nydusd did not supply a piece; it is fetched again");
+            }
+            // The store reports deleted files, all at once.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(blob = %self.digest, piece, %error, "could not read a cached piece; it is fetched again");
+            }
+        }
+        self.drop_piece(piece);
+        None
+    }
+
+    /// Returns whether a piece can be read and matches its sum; none if it is not on this cache's disk. Blocks.
+    pub(super) fn is_sound(&self, piece: u64) -> io::Result<Option<bool>> {
+        match (!self.is_offloaded(piece))
+            .then(|| self.read_checked(piece, &self.extent(piece), Access::Check))
+            .flatten()
+        {
+            Some(Err(error)) if lacks_descriptors(&error) => Err(error),
+            read => Ok(read.map(|read| matches!(read, Ok(Some(_))))),
+        }
+    }
+
+    /// None if the piece is absent, and no bytes if it does not match its sum.
+    fn read_checked(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<io::Result<Option<Bytes>>> {
+        loop {
+            let punches = self.punches.load(Ordering::SeqCst);
+            let ((sum, checked), is_offloaded) = (self.ready(piece)?, self.is_offloaded(piece));
+            let checked = checked && access != Access::Check && !is_offloaded;
+            let range = if checked && access == Access::Buffered { within.clone() } else { self.extent(piece) };
+            let read = if is_offloaded { self.read_offloaded(piece, sum) } else { self.read_file(&range, access) };
+            if self.punches.load(Ordering::SeqCst) != punches {
+                continue;
+            }
+            return Some(read.map(|bytes| {
+                if !checked {
+                    (*blake3::hash(&bytes).as_bytes() == sum).then(|| self.checked(piece, &sum))?;
+                }
+                if range == *within {
+                    return Some(bytes);
+                }
+                if is_offloaded || access == Access::Bulk {
+                    self.files.dir.recent.put(sum, bytes.clone(), self.files.dir.now());
+                }
+                Some(part(&bytes, range.start, within))
+            }));
+        }
+    }
+
+    fn read_file(&self, range: &Range<u64>, access: Access) -> io::Result<Bytes> {
+        let files = self.files.open(false)?;
+        buffers::filled((range.end - range.start) as usize, |bytes| match access {
+            Access::Buffered => files.data.read_exact_at(bytes, range.start),
+            Access::Bulk | Access::Check => uncached::read(&files.data, bytes, range.start),
+        })
+    }
+
+    /// Records that a nydusd reads the blob. One that holds pieces is not replaced.
+    pub(crate) fn note_daemon(&self, name: Name) {
+        let offload = &mut *lock(&self.offload);
+        if self.is_large() && offload.saved.pieces.is_empty() {
+            offload.is_dirty |= offload.saved.daemon.replace(name) != Some(name);
+        }
+    }
+
+    /// Records the digest by which a caller has asked for the blob.
+    pub(crate) fn note_stated(&self, digest: Digest) {
+        if digest != self.digest {
+            let offload = &mut *lock(&self.offload);
+            offload.is_dirty |= offload.sha256.replace(digest).is_none() && !self.is_small();
+        }
+    }
+
+    /// Returns that digest, or else its name.
+    pub(crate) fn stated(&self) -> Digest {
+        lock(&self.offload).sha256.unwrap_or(self.digest)
+    }
+
+    pub(crate) fn has_daemon(&self) -> bool {
+        lock(&self.offload).saved.daemon.is_some()
+    }
+
+    pub(super) fn is_offloaded(&self, piece: u64) -> bool {
+        lock(&self.offload).saved.pieces.contains(&piece)
+    }
+
+    pub(super) fn offloaded(&self) -> Vec<u64> {
+        lock(&self.offload).saved.pieces.iter().copied().collect()
+    }
+
+    pub(super) fn offloaded_bytes(&self) -> u64 {
+        let pieces = &lock(&self.offload).saved.pieces;
+        let last = self.pieces().saturating_sub(1);
+        pieces.len() as u64 * PIECE - if pieces.contains(&last) { PIECE - self.length(last) } else { 0 }
+    }
+
+    fn load_offload(&self) {
+        let bytes = input::read(&self.files.dir.file(&self.digest, "offload"), input::MAX_STATE);
+        if let Ok((mut saved, rest)) = postcard::take_from_bytes::<Saved>(&bytes.unwrap_or_default()) {
+            saved.pieces.retain(|piece| self.ready(*piece).is_some());
+            let offload = &mut *lock(&self.offload);
+            offload.saved = saved;
+            offload.sha256 = rest.try_into().ok().map(Digest);
+        }
+    }
+
+    fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
+        let daemon = lock(&self.offload).saved.daemon.ok_or(io::ErrorKind::NotFound)?;
+        let bytes = daemon.ask(&Request::Read { blob: self.stated().to_string(), piece, sum })?;
+        if bytes.len() as u64 == self.length(piece) { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
+    /// Follows nydusd's cache if the blob is quiet at `now`. `gone` gets the pieces that became absent. Blocks.
+    pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
+        let blob = self.stated().to_string();
+        let is_quiet = self.summary().last_read + QUIET <= now;
+        let mut offload = lock(&self.offload);
+        let due = offload.saved.daemon.filter(|_| is_quiet && offload.asked + QUIET <= now);
+        let request = Request::List { blob, unless_version: offload.version };
+        offload.asked = if due.is_some() { now } else { offload.asked };
+        drop(offload);
+        let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
+        let outcome = listing.map_or(Ok(()), |listing| self.apply(listing, gone));
+        if let Err(error) = outcome.and(self.save_offload()) {
+            tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
+        }
+    }
+
+    fn apply(&self, listing: io::Result<Listing>, gone: impl Fn(&[u64])) -> io::Result<()> {
+        let mut offload = lock(&self.offload);
+        offload.failures = if listing.is_ok() { 0 } else { offload.failures + 1 };
+        let Listing { version, pieces, evicts } = match listing {
+            Err(_) if offload.failures >= MAX_FAILURES => {
+                (offload.saved.daemon, offload.failures, offload.is_dirty) = (None, 0, true);
+                Listing { pieces: Some(Vec::new()), ..Listing::default() }
+            }
+            listing => listing?,
+        };
+        drop(offload);
+        let Some(pieces) = pieces else { return Ok(()) };
+        let lost: Vec<u64> = self.offloaded().into_iter().filter(|piece| !contains(&pieces, *piece)).collect();
+        if !lost.is_empty() {
+            self.evict(&lost, gone);
+        }
+        if !evicts {
+            self.offload_pieces(&pieces)?;
+        }
+        lock(&self.offload).version = Some(version);
+        Ok(())
+    }
+
+    /// Makes `daemon`, which has all pieces with these sums, their holder. Those that are in flight or differ stay as they are.
+    pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
+        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let (files, group, mut claims) = (self.files.open(true)?, FetchGroup::new([0; 32], false), Vec::new());
+        let mut freed = Vec::new();
+        for (piece, sum) in (0..self.pieces()).zip(sums) {
+            match self.ready(piece) {
+                Some((own, _)) => freed.extend((own == *sum && !self.is_offloaded(piece)).then_some(piece)),
+                None => claims.extend(self.claim(piece..piece + 1, &group).0.pop().map(|claim| (claim, *sum))),
+            }
+        }
+        let mut offload = lock(&self.offload);
+        offload.saved.pieces.extend(freed.iter().copied().chain(claims.iter().map(|(claim, _)| claim.piece())));
+        offload.is_dirty |= offload.saved.daemon.replace(daemon) != Some(daemon) || freed.len() + claims.len() > 0;
+        (offload.version, offload.failures) = (None, 0);
+        drop(offload);
+        // Without the records the pieces are absent after a restart, and are adopted again.
+        let mut written = self.write_offload();
+        for (claim, sum) in claims {
+            written =
+                written.and_then(|()| files.map.iter().try_for_each(|map| Map::record(map, claim.piece(), Some(&sum))));
+            self.files.dir.cached.fetch_add(self.length(claim.piece()), Ordering::Relaxed);
+            claim.adopt(sum);
+        }
+        let written = written.and_then(|()| self.free_blocks(&freed));
+        drop(alone);
+        self.files.measure(self.on_disk());
+        written
+    }
+
+    fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {
+        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let mut new: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
+        new.retain(|piece| contains(listed, *piece) && self.length(*piece) == PIECE && !self.is_offloaded(*piece));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let mut offload = lock(&self.offload);
+        offload.saved.pieces.extend(&new);
+        offload.is_dirty = true;
+        drop(offload);
+        let freed = self.write_offload().and_then(|()| self.free_blocks(&new));
+        drop(alone);
+        self.files.measure(self.on_disk());
+        tracing::info!(blob = %self.digest, bytes = new.len() as u64 * PIECE, "pieces offloaded: nydusd's cache has them");
+        freed
+    }
+
+    fn save_offload(&self) -> io::Result<()> {
+        // The blob's files are not removed meanwhile.
+        let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        if self.is_empty() { Ok(()) } else { self.write_offload() }
+    }
+
+    fn write_offload(&self) -> io::Result<()> {
+        let mut offload = lock(&self.offload);
+        if !std::mem::take(&mut offload.is_dirty) {
+            return Ok(());
+        }
+        let mut bytes = postcard::to_allocvec(&offload.saved).expect("numbers can be encoded");
+        bytes.extend(offload.sha256.iter().flat_map(|sha256| sha256.0));
+        drop(offload);
+        let written = private::write(&self.files.dir.file(&self.digest, "offload"), bytes);
+        written.inspect_err(|_| lock(&self.offload).is_dirty = true)
+    }
+
+    /// Reads that overlap it are repeated.
+    fn free_blocks(&self, pieces: &[u64]) -> io::Result<()> {
+        let files = self.files.open(false)?;
+        self.punches.fetch_add(1, Ordering::SeqCst);
+        let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
+        runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
+    }
+}
+
+fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
+    sorted.get(sorted.partition_point(|range| range.end <= piece)).is_some_and(|range| range.contains(&piece))
+}
+
+/// Copies from `bytes`, which begin at `start`: a slow caller would keep all of them in memory.
+fn part(bytes: &[u8], start: u64, within: &Range<u64>) -> Bytes {
+    Bytes::copy_from_slice(&bytes[(within.start - start) as usize..(within.end - start) as usize])
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
 //! All blobs of the cache, within their limits.
 //!
-//! Pieces are evicted least recently read first (`room`). If nothing can be evicted, or the disk is full or broken, bytes are passed
-//! through uncached.
+//! Pieces are evicted least recently read first. If nothing can be evicted, or the disk is full or broken, bytes are passed
+//! through uncached. Every write measures the disk, because other programs fill it too. Eviction looks at all pieces, and so frees a
+//! batch at a time.
 
 mod inspection;
-mod renaming;
-mod retention;
-mod room;
+pub(crate) mod renaming;
 mod upkeep;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
@@ -18,25 +17,49 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use nydus_rafs::Digest;
-use nydus_registry::space::{Disk, Limits};
+use nydus_registry::space::{Budget, Disk, Limits, Size, lacks_inodes};
 use nydus_registry::{input, private};
 use nydus_scheduler::Object;
 use tokio::sync::mpsc;
 
 use super::blob::Blob;
 use super::data_dir::DataDir;
-use super::eviction::Evicted;
+use super::eviction::{Candidate, Evicted, Load, choose, fits};
 use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
 use super::lock;
-use super::pieces::{PIECE, Sum};
+use super::pieces::{Claim, PIECE, PieceSource, Sum};
 use crate::counters::Metrics;
-use room::Space;
 
-pub(crate) use retention::Retained;
-pub(crate) use room::Allocation;
-pub(crate) use upkeep::Condition;
+pub(crate) use inspection::Inspector;
+pub(crate) use upkeep::{Caretaker, Condition};
+
+/// A batch is this fraction of the cache.
+const BATCH_FRACTION: u64 = 32;
+const MAX_BATCH: u64 = 64 << 20;
+/// The block size of common file systems.
+const BLOCK: u64 = 4096;
+/// Evictions for one piece that does not fit on the disk.
+const FULL_DISK_TRIES: u32 = 3;
+
+fn batch(size: u64) -> u64 {
+    (size / BATCH_FRACTION).min(MAX_BATCH)
+}
+
+/// The last measurement.
+#[derive(Debug, Clone, Copy)]
+struct Space {
+    disk: Disk,
+    budget: Budget,
+}
+
+/// The blobs that are pinned or put, and so neither evicted nor offloaded, with their sizes.
+pub(crate) type Retained = HashMap<Digest, u64>;
+
+fn cost(blobs: &Retained) -> u64 {
+    blobs.values().fold(0, |sum, size| sum.saturating_add(size.div_ceil(BLOCK).saturating_mul(BLOCK)))
+}
 
 /// Why the cache cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -127,6 +150,23 @@ impl Store {
         store.measure();
         store.report();
         Ok(Arc::new(store))
+    }
+
+    /// Locks the directory, and at the first success loads its blobs.
+    fn set_up(&self) -> Result<(), StoreError> {
+        self.data_dir.set_up()?;
+        if !self.is_loaded.load(Ordering::Relaxed) {
+            let Index { awake, asleep } = Index::load(&self.dir).map_err(StoreError::at(&self.dir.path))?;
+            let mut index = self.index();
+            // Blobs that are passing through have no files.
+            let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
+            for (digest, blob) in passing {
+                index.remove_asleep(&self.dir, &digest, true);
+                index.awake.insert(digest, blob).inspect(|loaded| _ = loaded.clear(true));
+            }
+            self.is_loaded.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -251,6 +291,17 @@ impl Store {
         index.awake.iter().map(|(name, blob)| (*name, blob.stated())).filter(|(name, stated)| name != stated).collect()
     }
 
+    /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
+    pub(crate) fn ranges(&self, digest: &Digest) -> Vec<Range<u64>> {
+        let Some(pin) = self.held(digest) else {
+            return self.index().asleep.get(digest).map(|blob| 0..blob.size).into_iter().collect();
+        };
+        let mut pieces = pin.inventory().0;
+        pieces.retain(|(piece, _)| !pin.is_offloaded(*piece));
+        let runs = pieces.chunk_by(|piece, next| piece.0 + 1 == next.0);
+        runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end).collect()
+    }
+
     /// Returns the bytes of all ready pieces.
     pub(crate) fn cached(&self) -> u64 {
         self.dir.cached.load(Ordering::Relaxed)
@@ -287,6 +338,282 @@ impl Store {
         self.metrics.blobs.set(gauge(self.index().len() as u64));
         self.metrics.disk_usage.set(gauge(self.cached()));
         self.metrics.allocated.set(gauge(self.used()));
+    }
+
+    /// Returns the allocated bytes of the data directory.
+    pub(crate) fn used(&self) -> u64 {
+        self.dir.allocated.load(Ordering::Relaxed) + self.overhead.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that may be cached for good; never blocks.
+    pub(crate) fn room(&self) -> u64 {
+        let Space { disk, budget } = *lock(&self.space);
+        let room = budget.soft.min(self.used().saturating_add(disk.available));
+        if self.data_dir.is_locked() { room } else { 0 }
+    }
+
+    /// Whether this many bytes can be cached at once.
+    pub(crate) fn fits(&self, size: u64) -> bool {
+        fits(size, self.room())
+    }
+
+    /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
+    pub(crate) fn is_short_of_disk(&self, more: u64) -> bool {
+        let disk = lock(&self.space).disk;
+        Disk { available: disk.available.saturating_sub(more), ..disk }.is_below(self.limits.keep_free)
+    }
+
+    /// Measures the disk; the last measurement stands if the directory is gone. Blocks.
+    fn measure(&self) -> Space {
+        let used = self.used();
+        let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
+        let mut space = lock(&self.space);
+        if let Ok(disk) = disk {
+            *space = Space { disk, budget: self.limits.budget(disk, used) };
+        }
+        *space
+    }
+
+    /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it. Blocks.
+    pub(crate) fn keep(&self, pin: &Pin, mut claim: Claim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
+        let length = pin.length(claim.piece());
+        if lock(&self.evicted).remove(&pin.digest(), claim.piece()) {
+            self.metrics.refetched.inc_by(length);
+        }
+        if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
+            self.free_inodes();
+        }
+        // A block each for the map, the attestations and the extents.
+        let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { 3 * BLOCK };
+        let Some(_room) = self.make_room(cost) else {
+            claim.pass();
+            return Ok(false);
+        };
+        let mut tries = 0..FULL_DISK_TRIES;
+        loop {
+            let Err((returned, error)) = pin.commit(claim, source, &also) else { return Ok(true) };
+            claim = returned;
+            if !(private::is_full(&error) && tries.next().is_some() && self.give_up(cost)) {
+                claim.pass();
+                return if private::is_full(&error) { Ok(false) } else { Err(error) };
+            }
+        }
+    }
+
+    /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be written.
+    pub(crate) fn make_room(&self, bytes: u64) -> Option<Reservation> {
+        let _alone = lock(&self.evicting);
+        (self.data_dir.is_locked() && self.enforce(bytes)).then(|| {
+            self.reserved.fetch_add(bytes, Ordering::Relaxed);
+            Reservation { reserved: self.reserved.clone(), bytes }
+        })
+    }
+
+    /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
+    fn enforce(&self, more: u64) -> bool {
+        let Space { disk, budget } = self.measure();
+        if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
+            return false;
+        }
+        // In this order: a piece is counted as used before its reservation ends.
+        let needed = || more + self.reserved.load(Ordering::SeqCst) + self.used();
+        let mut at_most = needed();
+        let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
+        if at_most > budget.soft {
+            let slack = if more > 0 { batch(budget.soft) } else { 0 };
+            let (freed, took_used) = self.evict(at_most, budget, slack, |_| true);
+            at_most = at_most.saturating_sub(freed);
+            let is_for_disk = self.limits.quota.is_none_or(|quota| budget.hard < quota);
+            if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
+                    "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
+                );
+            }
+        } else if !self.is_short_of_disk(2 * batch(disk.size)) {
+            self.warned.store(false, Ordering::Relaxed);
+        }
+        // A piece counts twice while it is being committed, so either reading may be too high.
+        at_most.min(needed()) <= budget.hard
+    }
+
+    /// Evicts a batch after ENOSPC, so that the cache replaces its oldest pieces. Returns whether it could.
+    fn give_up(&self, bytes: u64) -> bool {
+        let _alone = lock(&self.evicting);
+        let used = self.used();
+        let most = used.saturating_sub(bytes);
+        self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true).0 > 0
+    }
+
+    /// Evicts a batch of small blobs: each takes an inode, and they can use up those long before the bytes.
+    fn free_inodes(&self) {
+        let _alone = lock(&self.evicting);
+        let index = self.index();
+        let awake = index.awake.values().filter(|blob| blob.is_small()).map(|blob| blob.digest());
+        let small: HashSet<Digest> = awake.chain(index.asleep.keys().copied()).collect();
+        drop(index);
+        let used = self.used();
+        let budget = Budget { soft: used.saturating_sub(1), hard: u64::MAX };
+        self.evict(used, budget, batch(small.len() as u64 * BLOCK), |digest| small.contains(digest));
+    }
+
+    /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.
+    fn evict(&self, used: u64, budget: Budget, slack: u64, selects: impl Fn(&Digest) -> bool) -> (u64, bool) {
+        let mut candidates = Vec::new();
+        let mut load = Load { used, oversized: 0 };
+        let retained = self.retained();
+        let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
+        let index = self.index();
+        let awake: Vec<_> = index.awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {
+            let last_read = blob.last_read;
+            let digest = *digest;
+            let bytes = blob.allocated;
+            candidates.push(Candidate { last_read, digest, piece: 0, bytes, is_oversized: false, is_in_use: false });
+        }
+        drop(index);
+        for blob in awake {
+            let digest = blob.digest();
+            let allocated = blob.summary().allocated;
+            let is_oversized = !fits(blob.size(), budget.hard);
+            let is_in_use = blob.is_pinned();
+            load.oversized += if is_oversized { allocated } else { 0 };
+            if is_oversized || !is_in_use || used > budget.hard {
+                candidates.extend(blob.evictable().into_iter().map(|(piece, last_read)| {
+                    let bytes = if blob.is_small() { allocated } else { blob.length(piece).next_multiple_of(BLOCK) };
+                    Candidate { last_read, digest, piece, bytes, is_oversized, is_in_use }
+                }));
+            }
+        }
+        let mut by_blob = BTreeMap::<Digest, Vec<u64>>::new();
+        let mut took_used = false;
+        for candidate in choose(candidates, load, budget, slack) {
+            by_blob.entry(candidate.digest).or_default().push(candidate.piece);
+            took_used |= candidate.is_in_use;
+        }
+        let freed = by_blob.into_iter().map(|(digest, pieces)| self.evict_from(digest, pieces)).sum();
+        self.report();
+        (freed, took_used)
+    }
+
+    /// Returns the freed bytes.
+    fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
+        let note = |pieces: &[u64], bytes: u64| {
+            self.metrics.evicted.inc_by(bytes);
+            pieces.iter().for_each(|piece| lock(&self.evicted).insert(&digest, *piece));
+            self.notify(digest, pieces.to_vec());
+        };
+        let asleep = self.index().remove_asleep(&self.dir, &digest, true);
+        if let Some(blob) = asleep {
+            note(&[0], blob.size);
+            self.metrics.evictions.inc();
+            return blob.allocated;
+        }
+        let Some(pin) = self.held(&digest) else { return 0 };
+        pieces.sort_unstable();
+        let freed = pin.evict(&pieces, |gone| note(gone, gone.iter().map(|piece| pin.length(*piece)).sum()));
+        tracing::debug!(blob = %digest, pieces = pieces.len(), freed, "evicted");
+        self.metrics.evictions.inc_by(pin.is_empty().into());
+        drop(pin);
+        self.remove_if_empty(digest);
+        freed
+    }
+
+    /// Starts to count the bytes of a file that is not a blob's.
+    pub(crate) fn allocation(&self) -> Allocation {
+        Allocation { dir: self.dir.clone(), bytes: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn retained(&self) -> Arc<Retained> {
+        lock(&self.retained).clone()
+    }
+
+    /// Replaces the retained blobs. No eviction that has chosen one of them is running afterwards. Blocks.
+    pub(crate) fn retain(&self, blobs: Retained) {
+        let _alone = lock(&self.evicting);
+        *lock(&self.retained) = Arc::new(blobs);
+    }
+
+    /// Returns why these blobs cannot be retained in place of the present ones, if they cannot. Blocks.
+    pub(crate) fn refuses_to_retain(&self, blobs: &Retained) -> Option<String> {
+        let all = cost(blobs);
+        let before = cost(&self.retained());
+        let space = self.measure();
+        let more = Size(all.saturating_sub(before));
+        let held = Size(before);
+        let half = self.limits.quota.map_or(u64::MAX, |quota| quota / 2);
+        let on_disk = self.used().saturating_add(space.disk.available);
+        if all <= before {
+            None
+        } else if all > half {
+            let limit =
+                format!("pinned and put data may take half of the mirror's quota, {}, and takes {held}", Size(half));
+            Some(format!("no room for {more}: {limit}; raise `quota`, or use `nydusctl cache unpin` or `rm`"))
+        } else if !self.is_locked() || !fits(all, space.budget.hard.min(on_disk)) {
+            let path = self.data_dir.path.display();
+            let free = Size(space.disk.available);
+            Some(format!(
+                "no room for {more} in {path}: its disk has {free} free, and min_free is {}; free some space",
+                self.limits.min_free
+            ))
+        } else {
+            None
+        }
+    }
+
+    /// Drops the pieces of a blob that only nydusd has, so that they are fetched again. Blocks.
+    pub(crate) fn reclaim(&self, pin: &Pin) {
+        let pieces = pin.offloaded();
+        if !pieces.is_empty() {
+            pin.evict(&pieces, |gone| self.notify(pin.digest(), gone.to_vec()));
+        }
+    }
+
+    fn warn_of_retained(&self) {
+        let retained = cost(&self.retained());
+        let space = *lock(&self.space);
+        let breaks = retained > 0 && self.used() > space.budget.soft && self.is_short_of_disk(0);
+        if breaks && !self.warned_of_retained.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                path = %self.data_dir.path.display(), retained, available = space.disk.available, keep_free = %self.limits.keep_free,
+                "pinned and put data is not evicted, and the disk has less than keep_free; free some space, or use `nydusctl cache unpin` or `rm`"
+            );
+        } else if !self.is_short_of_disk(0) {
+            self.warned_of_retained.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Room for bytes that are being written; released on drop.
+#[derive(Debug)]
+#[must_use = "dropping the reservation releases it"]
+pub(crate) struct Reservation {
+    reserved: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.bytes, Ordering::SeqCst);
+    }
+}
+
+/// Bytes on the disk that count as used until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Allocation {
+    dir: Arc<BlobDir>,
+    bytes: AtomicU64,
+}
+
+impl Allocation {
+    pub(crate) fn set(&self, bytes: u64) {
+        self.dir.allocated.fetch_add(bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed)), Ordering::Relaxed);
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 

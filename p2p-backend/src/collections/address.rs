@@ -19,6 +19,7 @@ use url::Url;
 use super::put::PutId;
 use super::{Caller, Error, spelling};
 use crate::proxy::Proxy;
+use crate::proxy::request::RequestParser;
 use crate::settings::canonical;
 use crate::sources::Located;
 use crate::sources::catalog::Catalog;
@@ -128,7 +129,7 @@ impl Address {
 /// Reads URLs and names of images by this mirror's configuration.
 #[derive(Debug)]
 pub(crate) struct Addresses {
-    proxy: Arc<Proxy>,
+    parser: Arc<RequestParser>,
     catalog: Arc<Catalog>,
     /// The address by which images are named.
     pub(crate) listen: SocketAddr,
@@ -139,7 +140,7 @@ impl Addresses {
         if listen.ip().is_unspecified() {
             listen.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
         }
-        Arc::new(Self { proxy: proxy.clone(), catalog: catalog.clone(), listen })
+        Arc::new(Self { parser: proxy.parser.clone(), catalog: catalog.clone(), listen })
     }
 
     fn hub(&self, name: Option<&str>, repository: String, revision: &str, path: &str) -> Result<Address, Error> {
@@ -173,7 +174,7 @@ impl Addresses {
         match repository.split('/').collect::<Vec<_>>()[..] {
             ["put", id] => Some(Ok(Address::Put { id: id.parse().ok()?, path: String::new() })),
             ["model", named, ref rest @ ..] if !rest.is_empty() => {
-                let mut registries = self.proxy.parser.registries.iter();
+                let mut registries = self.parser.registries.iter();
                 let registry = registries.find(|registry| registry.replace(':', "-") == named)?.clone();
                 Some(Ok(Address::Artifact { registry, repository: rest.join("/"), revision: LATEST.into() }))
             }
@@ -195,7 +196,7 @@ impl Addresses {
     pub(crate) fn is_own(&self, registry: &str) -> bool {
         let url = Url::parse(&format!("http://{}", registry.rsplit("://").next().unwrap_or_default()));
         url.is_ok_and(|url| url.port() == Some(self.listen.port()))
-            && !self.proxy.parser.registries.contains(&canonical(registry))
+            && !self.parser.registries.contains(&canonical(registry))
     }
 
     /// Reads a URL. Its query becomes the caller's credential. Also returns the digest, if it names an image of this mirror by one.
@@ -226,7 +227,7 @@ impl Addresses {
                     return Ok((address.tagged(reference.tag().unwrap_or(LATEST)), digest));
                 }
                 let registry = canonical(reference.registry());
-                if !self.proxy.parser.admits(&registry) {
+                if !self.parser.admits(&registry) {
                     return Err(Error::Invalid(crate::proxy::request::Refused::Registry(registry).to_string()));
                 }
                 Address::Artifact {

@@ -24,7 +24,7 @@ use super::listing::Listing;
 use super::put::PutId;
 use crate::cache::document::seconds_since_1970;
 use crate::cache::lock;
-use crate::cache::store::{Retained, Store};
+use crate::cache::store::{Inspector, Retained, Store};
 use crate::tasks::Tasks;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,7 +263,7 @@ impl Ledger {
         let ledger = self.clone();
         let delete = move || {
             ledger.release_reservations();
-            store.prune(Some(&blobs.into_iter().collect()), 0).freed
+            Inspector::of(&store).prune(Some(&blobs.into_iter().collect()), 0).freed
         };
         self.tasks.blocking(delete).await
     }

@@ -20,6 +20,7 @@ use crate::cache::pieces::PieceSource;
 use crate::cache::store::{Pin, Store};
 use crate::origin::{Credential, Origin, PUT_SOURCE};
 use crate::proxy::Proxy;
+use crate::proxy::blob::Blobs;
 use crate::proxy::logins::Logins;
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
@@ -45,7 +46,7 @@ pub(crate) struct Reader {
     upstreams: Arc<Upstreams>,
     tasks: Tasks,
     keys: AuthKeys,
-    proxy: Arc<Proxy>,
+    blobs: Arc<Blobs>,
     catalog: Arc<Catalog>,
     logins: Arc<Logins>,
     stall: Duration,
@@ -65,7 +66,7 @@ impl Reader {
             upstreams: services.upstreams.clone(),
             tasks: services.tasks.clone(),
             keys: services.keys,
-            proxy: proxy.clone(),
+            blobs: proxy.blobs.clone(),
             catalog: catalog.clone(),
             logins: logins.clone(),
             stall,
@@ -106,7 +107,7 @@ impl Reader {
                 let context = context(access(authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()))))?;
                 let context =
                     FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
-                let size = self.proxy.admit_blob(&context).await.map_err(Error::from);
+                let size = self.blobs.admit_blob(&context).await.map_err(Error::from);
                 (context, size.inspect_err(|error| self.logins.log_out(registry, repo, error.status()))?)
             }
         };
@@ -162,7 +163,7 @@ impl Reader {
         // Nothing but its hash can prove a part of what was put.
         let verifies = has_no_origin(file) && request.headers.contains_key(http::header::RANGE);
         let context = FetchContext { whole: true, verifies, ..context };
-        self.proxy.admitted_blob(context, file.size, request).await.map_err(|failure| explain(file, failure.into()))
+        self.blobs.admitted_blob(context, file.size, request).await.map_err(|failure| explain(file, failure.into()))
     }
 
     pub(crate) fn status(&self, listing: &Listing) -> Status {

@@ -31,6 +31,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
 use super::features::Features;
+use crate::cache::store::Inspector;
 use crate::pins::Pins;
 use crate::services::Services;
 
@@ -125,7 +126,7 @@ async fn forget(State(services): State<Services>, Part(digest): Part<String>) ->
 async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
     blocking(move || {
         let (items, sources) = pins.items();
-        by_digests(Cache { items, sources, ..services.store.describe() }, &services)
+        by_digests(Cache { items, sources, ..Inspector::of(&services.store).describe() }, &services)
     })
     .await
 }
@@ -177,7 +178,7 @@ async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
         let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
         services.upstreams.close_idle(blobs.is_none());
         let documents = if blobs.is_none() { services.documents.disk().prune(to) } else { 0 };
-        let pruned = services.store.prune(blobs.as_ref(), to);
+        let pruned = Inspector::of(&services.store).prune(blobs.as_ref(), to);
         let kept = pruned.kept.into_iter().map(|(name, reason)| (listed_as(name, &stated), reason)).collect();
         Pruned { freed: pruned.freed + documents, kept }
     })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::cache::store::{Condition, Store};
+use crate::cache::store::{Caretaker, Condition, Store};
 use crate::documents::Documents;
 use crate::peers::Peers;
 use crate::services::Services;
@@ -71,12 +71,12 @@ impl Upkeep {
             tokio::time::sleep(INTERVAL).await;
             let own = self.clone();
             // It fails only when the runtime shuts down.
-            drop(self.tasks.spawn_blocking(move || own.store.follow_daemons()).await);
+            drop(self.tasks.spawn_blocking(move || Caretaker::of(&own.store).follow_daemons()).await);
         }
     }
 
     fn tend_once(&self, before: Condition) -> Condition {
-        let condition = self.store.tend(before);
+        let condition = Caretaker::of(&self.store).tend(before);
         self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
         if condition == Condition::Restored {
             self.documents.disk().load();

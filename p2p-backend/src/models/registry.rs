@@ -270,6 +270,6 @@ impl ModelRegistry {
             urgency: urgency(headers),
             ..context
         };
-        Ok(self.proxy.admitted_blob(context, file.size, request).await?)
+        Ok(self.proxy.blobs.admitted_blob(context, file.size, request).await?)
     }
 }

@@ -26,6 +26,7 @@ use crate::collections::{Caller, Collections, Error};
 use crate::documents::{Documents, SIGNATURE, among_members, is_due};
 use crate::peers::Peers;
 use crate::proxy::Proxy;
+use crate::proxy::request::RequestParser;
 use crate::services::Services;
 use crate::settings::canonical;
 use crate::tasks::Tasks;
@@ -74,7 +75,7 @@ pub(crate) struct Indexes {
     tasks: Tasks,
     reader: Arc<Reader>,
     writer: Arc<Writer>,
-    proxy: Arc<Proxy>,
+    parser: Arc<RequestParser>,
 }
 
 impl Indexes {
@@ -87,7 +88,7 @@ impl Indexes {
             tasks: services.tasks.clone(),
             reader: collections.reader.clone(),
             writer: collections.writer.clone(),
-            proxy: proxy.clone(),
+            parser: proxy.parser.clone(),
         })
     }
 
@@ -101,7 +102,7 @@ impl Indexes {
         if layers.len() > MAX_LAYERS {
             return Err(Error::Invalid(format!("ask for at most {MAX_LAYERS} layers")));
         }
-        let scope = registry.map(canonical).filter(|registry| !self.proxy.parser.lists(registry));
+        let scope = registry.map(canonical).filter(|registry| !self.parser.lists(registry));
         let find = |layer: Digest| {
             let name = scope.as_ref().map_or(layer, |scope| Object::scoped(scope, &layer).0);
             self.find_index(layer, key_of(&name), asked.is_urgent)

@@ -1,8 +1,8 @@
 //! Admits a request: by a fresh grant, else by the registry's answer, else during an outage by a stale grant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
@@ -12,12 +12,19 @@ use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
-use super::outage::ANONYMOUS_TOKEN;
-use super::{Proxy, lock};
-use crate::counters::CheckLabel;
+use super::lock;
+use super::outage::{ANONYMOUS_TOKEN, Outages};
+use super::public::PublicRecords;
+use crate::cache::store::Store;
+use crate::counters::{CheckLabel, Metrics};
 use crate::origin::error::UpstreamError;
+use crate::services::Services;
+use crate::settings::Settings;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
+use crate::upstream::Upstreams;
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
@@ -27,7 +34,7 @@ const MAX_SILENT: usize = 1024;
 type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
 /// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a demand does not
 /// wait for the check of a prefetch to start its pieces.
-pub(super) type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
+type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
 
 /// A request for a blob, or for a manifest by its digest.
 pub(super) struct ContentRequest {
@@ -43,14 +50,41 @@ pub(super) struct ContentRequest {
     pub(super) prefetches: bool,
 }
 
-impl Proxy {
-    /// Returns the size of a blob if the caller may read it.
-    pub(crate) async fn admit_blob(self: &Arc<Self>, context: &FetchContext) -> Result<u64, Failure> {
-        self.driver.wake(context.digest()).await;
-        let context = Arc::new(context.clone());
-        let content =
-            ContentRequest { context, head: true, mark: None, daemon: None, admitted: None, prefetches: false };
-        Ok(self.admit(&content, None).await?.0)
+/// Decides who may read a blob or a manifest.
+#[derive(Debug)]
+pub(super) struct Admission {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
+    outages: Arc<Outages>,
+    records: Arc<PublicRecords>,
+    headers_within: Duration,
+    checks: Mutex<Checks>,
+    /// Registries whose last request timed out, and when.
+    silent: Mutex<HashMap<String, Instant>>,
+}
+
+impl Admission {
+    pub(super) fn new(
+        services: &Services,
+        settings: &Settings,
+        outages: &Arc<Outages>,
+        records: &Arc<PublicRecords>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
+            outages: outages.clone(),
+            records: records.clone(),
+            headers_within: settings.timeouts.headers,
+            checks: Mutex::default(),
+            silent: Mutex::default(),
+        })
     }
 
     /// Returns the size of the content if the caller may read it, and the pieces of the bytes `first` that are in flight by then.
@@ -76,7 +110,7 @@ impl Proxy {
         let mut stale = match known {
             Authorization::Fresh(Some(size)) => {
                 count("remembered");
-                self.probe_content(context, size);
+                self.outages.probe_content(context, size);
                 return Ok((size, Held::new()));
             }
             Authorization::Fresh(size) | Authorization::Stale(size) => {
@@ -85,7 +119,7 @@ impl Proxy {
             Authorization::Unknown => None,
         };
         if stale.is_none() && lock(&self.silent).contains_key(context.registry()) {
-            stale = self.public_size(context).await;
+            stale = self.records.public_size(context).await;
         }
         if let Some(size) = stale.filter(|_| self.is_silent(content)) {
             count("unknown_but_known_before");
@@ -94,12 +128,12 @@ impl Proxy {
         let waits_for_whole = context.whole && stale.is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
         if stale.is_none() && checked.as_ref().is_err_and(|error| !error.is_refusal()) {
-            stale = self.public_size(context).await;
+            stale = self.records.public_size(context).await;
         }
         match (checked, stale) {
             (Ok(granted), _) => {
                 count("granted");
-                self.probe_content(context, granted.0);
+                self.outages.probe_content(context, granted.0);
                 Ok(granted)
             }
             (Err(error), _) if error.is_refusal() => {
@@ -113,11 +147,7 @@ impl Proxy {
             }
             (Err(error), Some(size)) => {
                 if error.is_timeout() {
-                    let mut silent = lock(&self.silent);
-                    if silent.len() >= MAX_SILENT {
-                        silent.clear();
-                    }
-                    silent.insert(context.registry().to_owned(), Instant::now());
+                    self.note_silence(context.registry());
                 }
                 count("unknown_but_known_before");
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
@@ -158,6 +188,15 @@ impl Proxy {
         }
     }
 
+    /// Records that a request to `registry` has timed out.
+    pub(super) fn note_silence(&self, registry: &str) {
+        let mut silent = lock(&self.silent);
+        if silent.len() >= MAX_SILENT {
+            silent.clear();
+        }
+        silent.insert(registry.to_owned(), Instant::now());
+    }
+
     /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the background.
     fn is_silent(self: &Arc<Self>, content: &ContentRequest) -> bool {
         match lock(&self.silent).get_mut(content.context.registry()) {
@@ -173,7 +212,7 @@ impl Proxy {
 
     /// Callers share a check, so that only the first fetches pieces before the registry has answered.
     fn check(self: &Arc<Self>, content: &ContentRequest, first: Option<Range<u64>>) -> Shared<Check> {
-        let proxy = self.clone();
+        let this = self.clone();
         let context = content.context.clone();
         let mark = content.mark;
         let mut checks = lock(&self.checks);
@@ -183,14 +222,14 @@ impl Proxy {
         }
         let own_key = key.clone();
         let check = async move {
-            let answer = proxy.driver.authorizer().authorize(&context, first).await;
+            let answer = this.driver.authorizer().authorize(&context, first).await;
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
-                lock(&proxy.silent).remove(context.registry());
+                lock(&this.silent).remove(context.registry());
             }
             if let (Ok(_), Some(mark)) = (&answer, mark) {
-                proxy.driver.auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
+                this.driver.auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
             }
-            lock(&proxy.checks).remove(&own_key);
+            lock(&this.checks).remove(&own_key);
             answer
         };
         let check = check.boxed().shared();

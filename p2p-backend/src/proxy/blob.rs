@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::response::Response;
@@ -10,26 +10,77 @@ use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, E
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::admission::ContentRequest;
+use super::admission::{Admission, ContentRequest};
 use super::failure::Failure;
 use super::request::daemon;
-use super::{CONTENT_DIGEST, Proxy, etag, text};
+use super::{CONTENT_DIGEST, etag, text};
+use crate::cache::store::Store;
+use crate::counters::Metrics;
+use crate::names::Names;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, begins};
 use crate::serve::{body, prefetch};
+use crate::services::Services;
+use crate::settings::Settings;
+use crate::transfer::Driver;
 use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
+use crate::upstream::Upstreams;
 
-impl Proxy {
+/// Answers requests for blobs.
+#[derive(Debug)]
+pub(crate) struct Blobs {
+    driver: Arc<Driver>,
+    store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
+    names: Arc<Names>,
+    metrics: Arc<Metrics>,
+    admission: Arc<Admission>,
+    requests: Arc<Semaphore>,
+    headers_within: Duration,
+    stall: Duration,
+    prefetch: bool,
+}
+
+impl Blobs {
+    pub(super) fn new(
+        services: &Services,
+        settings: &Settings,
+        admission: &Arc<Admission>,
+        requests: &Arc<Semaphore>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
+            names: services.names.clone(),
+            metrics: services.metrics.clone(),
+            admission: admission.clone(),
+            requests: requests.clone(),
+            headers_within: settings.timeouts.headers,
+            stall: settings.timeouts.stall,
+            prefetch: settings.prefetch,
+        })
+    }
+
+    /// Returns the size of a blob if the caller may read it.
+    pub(crate) async fn admit_blob(&self, context: &FetchContext) -> Result<u64, Failure> {
+        self.driver.wake(context.digest()).await;
+        let context = Arc::new(context.clone());
+        let content =
+            ContentRequest { context, head: true, mark: None, daemon: None, admitted: None, prefetches: false };
+        Ok(self.admission.admit(&content, None).await?.0)
+    }
+
     /// Answers a request for a blob of `size` bytes, whose caller another front end has admitted.
     pub(crate) async fn admitted_blob(
-        self: &Arc<Self>,
+        &self,
         context: FetchContext,
         size: u64,
         request: &Parts,
@@ -44,7 +95,7 @@ impl Proxy {
     }
 
     pub(super) async fn blob(
-        self: &Arc<Self>,
+        &self,
         content: &ContentRequest,
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
@@ -63,7 +114,7 @@ impl Proxy {
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
         let fetches = holds && (!content.head || headers.contains_key(AWAITED));
         let first = if fetches && !headers.contains_key(IF_RANGE) { begins(asked) } else { None };
-        let (size, held) = self.admit(content, first).await?;
+        let (size, held) = self.admission.admit(content, first).await?;
         let mut answer = Response::new(Body::empty());
         let response_headers = answer.headers_mut();
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -127,7 +178,7 @@ impl Proxy {
     }
 
     async fn body(
-        self: &Arc<Self>,
+        &self,
         content: &ContentRequest,
         size: u64,
         range: Range<u64>,

@@ -1,7 +1,7 @@
 //! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -15,16 +15,20 @@ use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 use serde::de::IgnoredAny;
 
-use super::admission::ContentRequest;
+use super::admission::{Admission, ContentRequest};
 use super::failure::Failure;
-use super::manifest_cache::{MAX_MANIFEST, Manifest};
-use super::outage::{ANONYMOUS_TOKEN, is_bearer};
-use super::request::ParsedRequest;
-use super::tags::{Descriptor, Resolution, TagKey, accepts};
-use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
+use super::manifest_cache::{MAX_MANIFEST, Manifest, ManifestCache};
+use super::outage::{ANONYMOUS_TOKEN, Outages, is_bearer};
+use super::public::{MEDIA_TYPE, PublicRecords};
+use super::request::{ParsedRequest, Target};
+use super::tags::{Descriptor, Resolution, TagKey, Tags, accepts};
+use super::{CONTENT_DIGEST, copy_headers, etag, lock, relayed, text};
 use crate::origin::error::UpstreamError;
+use crate::scope::Scopes;
+use crate::services::Services;
+use crate::transfer::Driver;
 use crate::upstream::consent::may_be_message;
-use crate::upstream::{Anonymous, Call};
+use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
@@ -52,14 +56,45 @@ impl<'r> TagRequest<'r> {
     }
 }
 
-impl Proxy {
+/// Answers requests for manifests and tags.
+#[derive(Debug)]
+pub(super) struct Manifests {
+    driver: Arc<Driver>,
+    upstreams: Arc<Upstreams>,
+    scopes: Arc<Scopes>,
+    admission: Arc<Admission>,
+    outages: Arc<Outages>,
+    records: Arc<PublicRecords>,
+    cache: Mutex<ManifestCache>,
+    tags: Mutex<Tags>,
+}
+
+impl Manifests {
+    pub(super) fn new(
+        services: &Services,
+        admission: &Arc<Admission>,
+        outages: &Arc<Outages>,
+        records: &Arc<PublicRecords>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            upstreams: services.upstreams.clone(),
+            scopes: services.scopes.clone(),
+            admission: admission.clone(),
+            outages: outages.clone(),
+            records: records.clone(),
+            cache: Mutex::default(),
+            tags: Mutex::default(),
+        })
+    }
+
     fn access_to(&self, request: &TagRequest<'_>, digest: Digest) -> Access {
         self.scopes.access(&request.access.origin, Object(digest)).by(request.access.caller)
     }
 
     /// Returns the cached manifest that `origin` may open by stating its digest.
     pub(super) fn kept_manifest(&self, origin: &str, digest: Digest) -> Option<Manifest> {
-        lock(&self.manifests).get(&self.scopes.object(origin, Object(digest)).0)
+        lock(&self.cache).get(&self.scopes.object(origin, Object(digest)).0)
     }
 
     /// Returns the cached manifest that the headers of a tag describe.
@@ -73,9 +108,9 @@ impl Proxy {
         content: &ContentRequest,
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
-        let kept = lock(&self.manifests).get(&content.context.digest());
+        let kept = lock(&self.cache).get(&content.context.digest());
         if let Some(manifest) = kept.filter(|_| !content.context.no_peer)
-            && self.admit(content, None).await?.0 == manifest.body.len() as u64
+            && self.admission.admit(content, None).await?.0 == manifest.body.len() as u64
         {
             return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
         }
@@ -89,7 +124,7 @@ impl Proxy {
         let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await?;
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
-        self.probe_content(&content.context, size);
+        self.outages.probe_content(&content.context, size);
         Ok(manifest_response(&manifest, content.head, &answer))
     }
 
@@ -111,7 +146,8 @@ impl Proxy {
         let error = match self.resolve(&request).await {
             Ok(answer) => {
                 if let Some(digest) = digest_of(answer.headers())
-                    && !(self.is_fresh(&anonymous.access) && self.is_fresh(&self.access_to(&anonymous, digest)))
+                    && !(self.outages.is_fresh(&anonymous.access)
+                        && self.outages.is_fresh(&self.access_to(&anonymous, digest)))
                 {
                     self.probe_tag(&request);
                 }
@@ -147,20 +183,20 @@ impl Proxy {
             return;
         }
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
-        let proxy = self.clone();
+        let this = self.clone();
         let accept = request.call.accept.cloned();
-        self.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
+        self.outages.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
             let request = TagRequest::new(call, true, ANONYMOUS_TOKEN);
             let asked = Instant::now();
-            let answer = proxy.upstreams.probe().head_anonymously(&request.call).await;
+            let answer = this.upstreams.probe().head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
-            let kept = proxy.described_manifest(&request, headers);
+            let kept = this.described_manifest(&request, headers);
             let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
                 return Anonymous::Refused;
             };
-            proxy.note_answer(&request, Some(descriptor), headers, asked).map_or(Anonymous::Unknown, |()| answer)
+            this.note_answer(&request, Some(descriptor), headers, asked).map_or(Anonymous::Unknown, |()| answer)
         });
     }
 
@@ -240,15 +276,34 @@ impl Proxy {
             && error.is_timeout()
         {
             // The blobs of this pull then need not wait for the registry too.
-            lock(&self.silent).insert(parsed.registry.clone()?, Instant::now());
+            self.admission.note_silence(parsed.registry.as_deref()?);
         }
         tracing::warn!(%failure, repository = parsed.target.repo(), digest = %manifest.digest, "registry unavailable; serving the manifest that a node has");
         let stale = HeaderMap::from_iter([(STALE, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into())]);
         Some(manifest_response(&manifest, parsed.head, &stale))
     }
 
+    /// Returns the recorded manifest that a request is for, and the record's age.
+    async fn public_manifest(&self, parsed: &ParsedRequest) -> Option<(Manifest, Duration)> {
+        let (repo, reference) = match &parsed.target {
+            Target::Tag { repo, tag } => (repo, tag.clone()),
+            Target::Manifest { repo, digest } => (repo, format!("sha256:{digest}")),
+            _ => return None,
+        };
+        let registry = parsed.registry.as_deref()?;
+        let record = self.records.public_record(&format!("{registry}/{repo}"), &reference).await?;
+        let digest = Algorithm::Sha256.digest(&record.body);
+        let is_current = match &parsed.target {
+            Target::Manifest { digest: wanted, .. } => *wanted == digest,
+            _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
+        };
+        let media_type = record.header_value(MEDIA_TYPE)?;
+        let age = record.age()?;
+        is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
+    }
+
     /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.
-    pub(super) fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
+    fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
         let key = hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()]);
         lock(&self.tags).get(&key).is_some_and(|known| {
             // A record's time has whole seconds.
@@ -331,7 +386,7 @@ impl Proxy {
         };
         let manifest = Manifest { digest: found, media_type, body: body.freeze() };
         let object = self.scopes.object(&format!("{}/{}", call.registry, call.repo), Object(found));
-        lock(&self.manifests).keep(object.0, manifest.clone());
+        lock(&self.cache).keep(object.0, manifest.clone());
         Ok((manifest, answer.headers))
     }
 }

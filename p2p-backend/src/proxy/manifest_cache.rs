@@ -30,13 +30,13 @@ struct Kept {
 
 /// Manifests by the names of their objects.
 #[derive(Debug, Default)]
-pub(crate) struct Manifests {
+pub(crate) struct ManifestCache {
     kept: HashMap<Digest, Kept>,
     bytes: usize,
     clock: u64,
 }
 
-impl Manifests {
+impl ManifestCache {
     /// Returns the manifest of this name.
     pub(crate) fn get(&mut self, digest: &Digest) -> Option<Manifest> {
         self.clock += 1;
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_and_evicts_lru() {
-        let mut all = Manifests::default();
+        let mut all = ManifestCache::default();
         for number in 0..4 {
             all.keep(Digest([number; 32]), manifest(number, MAX_MANIFEST));
         }

@@ -6,15 +6,43 @@ use http::HeaderMap;
 use nydus_rafs::Digest;
 use nydus_scheduler::{Access, Authorization};
 
-use super::manifest::digest_of;
+use super::ANY_MANIFEST;
+use super::manifest::{Manifests, digest_of};
 use super::outage::ANONYMOUS_TOKEN;
-use super::request::{ParsedRequest, Target};
-use super::{ANY_MANIFEST, Proxy};
-use crate::names::key;
+use super::request::{ParsedRequest, RequestParser, Target};
+use crate::names::{Names, key};
 use crate::origin::Origin;
-use crate::upstream::{Anonymous, Call};
+use crate::scope::Scopes;
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
+use crate::upstream::{Anonymous, Call, Upstreams};
 
-impl Proxy {
+/// Keeps [`Names`] current for images.
+#[derive(Debug)]
+pub(crate) struct Naming {
+    driver: Arc<Driver>,
+    upstreams: Arc<Upstreams>,
+    names: Arc<Names>,
+    scopes: Arc<Scopes>,
+    tasks: Tasks,
+    parser: Arc<RequestParser>,
+    manifests: Arc<Manifests>,
+}
+
+impl Naming {
+    pub(super) fn new(services: &Services, parser: &Arc<RequestParser>, manifests: &Arc<Manifests>) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            upstreams: services.upstreams.clone(),
+            names: services.names.clone(),
+            scopes: services.scopes.clone(),
+            tasks: services.tasks.clone(),
+            parser: parser.clone(),
+            manifests: manifests.clone(),
+        })
+    }
+
     /// `answer` has the headers of a successful response.
     pub(super) fn note_names(&self, parsed: &ParsedRequest, answer: &HeaderMap) {
         let (repo, tag) = match &parsed.target {
@@ -25,7 +53,7 @@ impl Proxy {
         let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else { return };
         let origin = Origin::Registry { registry, repo }.to_string();
         tag.inspect(|tag| self.names.note_tag(&origin, &digest, tag));
-        let manifest = self.kept_manifest(&origin, digest);
+        let manifest = self.manifests.kept_manifest(&origin, digest);
         manifest.and_then(|manifest| self.names.note_manifest(&self.scopes, &origin, tag, &manifest.body));
     }
 

@@ -4,7 +4,7 @@
 //! it is anonymous, so the mirror gets one itself and repeats with HEAD, in the background, what callers were allowed to read.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,12 +14,15 @@ use nydus_scheduler::port::Caller;
 use nydus_scheduler::{Access, Authorization};
 
 use super::failure::Failure;
+use super::lock;
 use super::request::{ParsedRequest, Target};
-use super::{Proxy, lock};
 use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
-use crate::upstream::Anonymous;
+use crate::upstream::{Anonymous, Upstreams};
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.
@@ -35,7 +38,7 @@ const AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The repositories that have challenged a request for a manifest, by origin.
 #[derive(Debug, Default)]
-pub(super) struct Repositories(HashMap<String, Repository>);
+struct Repositories(HashMap<String, Repository>);
 
 #[derive(Debug)]
 struct Repository {
@@ -80,7 +83,25 @@ pub(super) fn is_bearer(authorization: Option<&HeaderValue>) -> bool {
     scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
 }
 
-impl Proxy {
+/// Learns while a registry answers what callers need once it is down.
+#[derive(Debug)]
+pub(super) struct Outages {
+    driver: Arc<Driver>,
+    upstreams: Arc<Upstreams>,
+    tasks: Tasks,
+    repositories: Mutex<Repositories>,
+}
+
+impl Outages {
+    pub(super) fn new(services: &Services) -> Arc<Self> {
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            upstreams: services.upstreams.clone(),
+            tasks: services.tasks.clone(),
+            repositories: Mutex::default(),
+        })
+    }
+
     /// Remembers the challenge to a request for a manifest without Authorization, and repeats it in place of an outage's error.
     pub(super) fn challenge_in_outage(&self, parsed: &ParsedRequest, failure: Failure) -> Failure {
         let (Some(registry), None, Target::Tag { repo, .. } | Target::Manifest { repo, .. }) =
@@ -124,17 +145,17 @@ impl Proxy {
         if !is_probed || self.is_fresh(&access) {
             return;
         }
-        let proxy = self.clone();
+        let this = self.clone();
         let context = context.clone();
         self.probe(access.clone(), false, async move {
-            let answer = proxy.upstreams.probe().head_anonymously(&context.call()).await;
+            let answer = this.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
                     return Anonymous::Refused;
                 }
                 // The size of a blob may be a peer's claim.
                 let size = Some(size).filter(|_| context.manifest_types.is_some() || length(headers) == Some(size));
-                proxy.driver.auth_cache(|cache, now| cache.grant(&access, size, now));
+                this.driver.auth_cache(|cache, now| cache.grant(&access, size, now));
             }
             answer
         });
@@ -156,23 +177,23 @@ impl Proxy {
             }
             probes.turn.clone()
         };
-        let proxy = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
             let mut is_open = turn.lock().await;
-            let is_due = lock(&proxy.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
+            let is_due = lock(&this.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
             let mut pause = None;
             if is_due && (is_tag || *is_open) {
                 match Box::pin(probe).await {
                     Anonymous::Granted(_) => *is_open = true,
                     Anonymous::Refused => {
                         *is_open &= !is_tag;
-                        proxy.driver.auth_cache(|cache, _| cache.revoke(&access));
+                        this.driver.auth_cache(|cache, _| cache.revoke(&access));
                         pause = Some(AFTER_REFUSAL);
                     }
                     Anonymous::Unknown => pause = Some(AFTER_FAILURE),
                 }
             }
-            if let Some(probes) = lock(&proxy.repositories).probes(&access) {
+            if let Some(probes) = lock(&this.repositories).probes(&access) {
                 probes.waiting.remove(&access);
                 probes.paused_until = pause.map(|pause| Instant::now() + pause).or(probes.paused_until);
             }

@@ -67,7 +67,7 @@ impl Prefixed {
         let mut answer = proxy.clone().answer(request).await;
         let digest = answer.headers().get(CONTENT_DIGEST).and_then(|digest| digest.to_str().ok());
         if let Some(([registry, repo], digest)) = logged_in.zip(digest) {
-            proxy.publish_if_public(&registry, &repo, digest);
+            proxy.naming.publish_if_public(&registry, &repo, digest);
         }
         // The next page of a list.
         let next = answer.headers().get(LINK).and_then(|link| link.to_str().ok()?.strip_prefix("</v2/"));

@@ -3,31 +3,50 @@
 //! A caller that may read a blob of the repository may read and replace it. The mirror does not look inside: nydusd treats it as a hint.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::MAX_PROFILE;
 
-use super::Proxy;
-use super::admission::ContentRequest;
+use super::admission::{Admission, ContentRequest};
 use super::failure::Failure;
 use super::request::Refused;
 use crate::cache::document::{Document, Head, seconds_since_1970};
+use crate::documents::Documents;
+use crate::services::Services;
+use crate::settings::Settings;
 
-impl Proxy {
+/// Answers requests for startup profiles.
+#[derive(Debug)]
+pub(super) struct Profiles {
+    documents: Arc<Documents>,
+    admission: Arc<Admission>,
+    stall: Duration,
+}
+
+impl Profiles {
+    pub(super) fn new(services: &Services, settings: &Settings, admission: &Arc<Admission>) -> Arc<Self> {
+        Arc::new(Self {
+            documents: services.documents.clone(),
+            admission: admission.clone(),
+            stall: settings.timeouts.stall,
+        })
+    }
+
     /// Answers with the newest profile that the cluster has, or with an empty body.
-    pub(super) async fn profile(self: &Arc<Self>, blob: &ContentRequest) -> Result<Response, Failure> {
+    pub(super) async fn profile(&self, blob: &ContentRequest) -> Result<Response, Failure> {
         let key = key_of(blob);
         let lookup = async { Ok(tokio::join!(self.documents.get(key), self.documents.of_peers(key))) };
-        let (_, (own, theirs)) = tokio::try_join!(self.admit(blob, None), lookup)?;
+        let (_, (own, theirs)) = tokio::try_join!(self.admission.admit(blob, None), lookup)?;
         let newest = theirs.into_iter().chain(own).max_by_key(|document| document.head.fetched);
         let body = newest.map(|document| document.body).filter(|body| body.len() <= MAX_PROFILE);
         Ok(Response::new(body.unwrap_or_default().into()))
     }
 
-    pub(super) async fn put_profile(self: &Arc<Self>, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
-        self.admit(blob, None).await?;
+    pub(super) async fn put_profile(&self, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
+        self.admission.admit(blob, None).await?;
         let body = tokio::time::timeout(self.stall, to_bytes(body, MAX_PROFILE)).await;
         let body = body.ok().and_then(Result::ok).ok_or(Refused::Profile)?;
         // Public among the members, which may read every cached piece too.

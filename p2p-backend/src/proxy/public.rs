@@ -12,20 +12,23 @@ use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::control::plain::StoredImage;
 use nydus_registry::registry::head::length;
 
+use super::ANY_MANIFEST;
 use super::manifest::digest_of;
-use super::manifest_cache::Manifest;
-use super::request::{ParsedRequest, Target};
-use super::{ANY_MANIFEST, Proxy};
+use super::request::RequestParser;
 use crate::cache::document::{Document, Head, seconds_since_1970};
+use crate::documents::Documents;
+use crate::names::Names;
+use crate::scope::Scopes;
+use crate::services::Services;
 use crate::settings::canonical;
 use crate::transfer::context::FetchContext;
-use crate::upstream::{Anonymous, Call};
+use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// The registry is asked again after this time.
 const RECHECK: Duration = Duration::from_secs(86_400);
 /// How long a record serves.
 const OFFLINE: Duration = Duration::from_secs(30 * 86_400);
-const MEDIA_TYPE: &str = "content-type";
+pub(super) const MEDIA_TYPE: &str = "content-type";
 
 /// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never read.
 fn key_of(origin: &str, reference: &str) -> Digest {
@@ -41,9 +44,29 @@ struct Content<'a> {
     manifest: Option<&'a str>,
 }
 
-impl Proxy {
+/// The cluster's records of public images.
+#[derive(Debug)]
+pub(crate) struct PublicRecords {
+    documents: Arc<Documents>,
+    upstreams: Arc<Upstreams>,
+    names: Arc<Names>,
+    scopes: Arc<Scopes>,
+    parser: Arc<RequestParser>,
+}
+
+impl PublicRecords {
+    pub(super) fn new(services: &Services, parser: &Arc<RequestParser>) -> Arc<Self> {
+        Arc::new(Self {
+            documents: services.documents.clone(),
+            upstreams: services.upstreams.clone(),
+            names: services.names.clone(),
+            scopes: services.scopes.clone(),
+            parser: parser.clone(),
+        })
+    }
+
     /// Returns false if the registry has failed, and is to be asked again.
-    pub(crate) async fn record_if_public(self: &Arc<Self>, image: &StoredImage) -> bool {
+    pub(crate) async fn record_if_public(&self, image: &StoredImage) -> bool {
         let manifest = |text| {
             let digest = Algorithm::Sha256.digest(str::as_bytes(text));
             Content { reference: format!("sha256:{digest}"), digest, size: text.len() as u64, manifest: Some(text) }
@@ -78,7 +101,7 @@ impl Proxy {
     }
 
     /// Returns whether the content is public; none if the registry has failed.
-    async fn record(self: &Arc<Self>, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
+    async fn record(&self, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
         let repo = &image.repository;
         let kind = if content.manifest.is_some() { "manifests" } else { "blobs" };
         let path = format!("/v2/{repo}/{kind}/{}", content.reference);
@@ -153,7 +176,7 @@ impl Proxy {
         theirs.into_iter().chain(own).max_by_key(|document| (document.head.fetched, document.head.is_refusal))
     }
 
-    async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
+    pub(super) async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
         let record = self.newest_record(key_of(origin, reference)).await?;
         (!record.head.is_refusal && record.age()? < OFFLINE).then_some(record)
     }
@@ -161,24 +184,5 @@ impl Proxy {
     /// Returns the size of a blob or manifest that is recorded as public.
     pub(super) async fn public_size(&self, context: &FetchContext) -> Option<u64> {
         self.public_record(context.origin(), &format!("sha256:{}", context.stated())).await?.head.size
-    }
-
-    /// Returns the recorded manifest that a request is for, and the record's age.
-    pub(super) async fn public_manifest(&self, parsed: &ParsedRequest) -> Option<(Manifest, Duration)> {
-        let (repo, reference) = match &parsed.target {
-            Target::Tag { repo, tag } => (repo, tag.clone()),
-            Target::Manifest { repo, digest } => (repo, format!("sha256:{digest}")),
-            _ => return None,
-        };
-        let registry = parsed.registry.as_deref()?;
-        let record = self.public_record(&format!("{registry}/{repo}"), &reference).await?;
-        let digest = Algorithm::Sha256.digest(&record.body);
-        let is_current = match &parsed.target {
-            Target::Manifest { digest: wanted, .. } => *wanted == digest,
-            _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
-        };
-        let media_type = record.header_value(MEDIA_TYPE)?;
-        let age = record.age()?;
-        is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
     }
 }

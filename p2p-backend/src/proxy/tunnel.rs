@@ -10,15 +10,28 @@ use hyper_util::rt::TokioIo;
 use nydus_registry::listener::Connection;
 use url::Url;
 
-use super::Proxy;
 use super::failure::Failure;
-use super::request::{Refused, hops};
+use super::request::{Refused, RequestParser, hops};
 use crate::origin::error::UpstreamError;
-use crate::upstream::HOPS;
+use crate::services::Services;
+use crate::tasks::Tasks;
+use crate::upstream::{HOPS, Upstreams};
 
-impl Proxy {
+/// Answers CONNECT.
+#[derive(Debug)]
+pub(super) struct Tunnels {
+    upstreams: Arc<Upstreams>,
+    tasks: Tasks,
+    parser: Arc<RequestParser>,
+}
+
+impl Tunnels {
+    pub(super) fn new(services: &Services, parser: &Arc<RequestParser>) -> Arc<Self> {
+        Arc::new(Self { upstreams: services.upstreams.clone(), tasks: services.tasks.clone(), parser: parser.clone() })
+    }
+
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.
-    pub(super) async fn tunnel(self: &Arc<Self>, request: Request) -> Result<Response, Failure> {
+    pub(super) async fn tunnel(&self, request: Request) -> Result<Response, Failure> {
         let place = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
         // It counts as a connection and not as a request, so that idle tunnels give way to pulls.
         let connection = request.extensions().get::<Connection>().cloned().expect("CONNECT comes only from a listener");

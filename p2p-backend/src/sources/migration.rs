@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use nydus_scheduler::Object;
 
 use super::endpoint::PACKAGES;
+use crate::cache::store::renaming::rename;
 use crate::names::key;
 use crate::services::Services;
 
@@ -30,7 +31,7 @@ pub(crate) fn move_packages(services: &Services) {
             continue;
         }
         let names: Vec<_> = objects.into_keys().map(|object| object.0).filter(|name| !store.has(name)).collect();
-        match store.rename(&stated.0, &names) {
+        match rename(store, &stated.0, &names) {
             Ok(is_moved) => moved += usize::from(is_moved),
             Err(error) => {
                 tracing::warn!(blob = %stated.0, %error, "could not move a cached package; it is fetched again");

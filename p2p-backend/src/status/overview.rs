@@ -5,7 +5,7 @@ use std::sync::Arc;
 use nydus_registry::control::CachedBlob;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
-use crate::cache::store::Store;
+use crate::cache::store::{Inspector, Store};
 use crate::cluster::member::{Member, Standing};
 use crate::counters::{Metrics, SourceLabel};
 use crate::peers::{Peers, find};
@@ -88,7 +88,7 @@ impl Overview {
             stored_bytes: blob.cached,
             proved,
         };
-        let mut blobs: Vec<Blob> = self.store.list().into_iter().map(describe).collect();
+        let mut blobs: Vec<Blob> = Inspector::of(&self.store).list().into_iter().map(describe).collect();
         blobs.sort_by(|one, other| one.digest.cmp(&other.digest));
         blobs
     }

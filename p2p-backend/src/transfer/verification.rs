@@ -18,7 +18,7 @@ use super::Driver;
 use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
 use crate::cache::pieces::{PieceLookup, PieceSource};
-use crate::cache::store::Pin;
+use crate::cache::store::{Inspector, Pin};
 use crate::cache::{lock, narrow};
 
 /// How long a new caller waits for the check of a refuted blob; less than any client waits for headers.
@@ -224,9 +224,11 @@ impl Checker {
 
     /// Checks the pieces of `blobs`, or of all, and compares complete ones with their digests. Blocks.
     pub(crate) fn verify_cache(&self, blobs: Option<HashSet<Digest>>) -> Verified {
-        let blobs = blobs.unwrap_or_else(|| self.driver.store.list().into_iter().map(|(digest, ..)| digest).collect());
+        let blobs = blobs.unwrap_or_else(|| {
+            Inspector::of(&self.driver.store).list().into_iter().map(|(digest, ..)| digest).collect()
+        });
         let verify = |digest: &Digest| {
-            let mut result = self.driver.store.verify(digest)?;
+            let mut result = Inspector::of(&self.driver.store).verify(digest)?;
             // The checksums of a blob that has matched its digest are as good as the digest.
             if self.driver.store.held(digest).is_some_and(|pin| !self.verify_now(&pin)) {
                 result.corrupt = result.pieces;

@@ -1,7 +1,6 @@
 //! Lists, prunes and verifies the cache for an operator.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ops::Range;
 
 use nydus_rafs::Digest;
 use nydus_registry::control::{Cache, CachedBlob, Pruned, VerifiedBlob};
@@ -15,10 +14,19 @@ fn describe(Summary { size, allocated, last_read }: Summary, cached: u64) -> Cac
     CachedBlob { size, cached, used: allocated, last_read: (last_read > 0).then_some(last_read / 1_000_000) }
 }
 
-impl Store {
+/// The operator's view of a store.
+pub(crate) struct Inspector<'s> {
+    store: &'s Store,
+}
+
+impl<'s> Inspector<'s> {
+    pub(crate) fn of(store: &'s Store) -> Self {
+        Self { store }
+    }
+
     /// Returns each blob with pieces, and whether it matched its digest.
     pub(crate) fn list(&self) -> Vec<(Digest, CachedBlob, bool)> {
-        let index = self.index();
+        let index = self.store.index();
         let awake: Vec<_> = index.awake.values().filter(|blob| !blob.is_empty()).cloned().collect();
         let asleep = index.asleep.iter().map(|(digest, blob)| (*digest, describe(*blob, blob.size), true));
         let mut all: Vec<_> = asleep.collect();
@@ -30,36 +38,34 @@ impl Store {
     /// Blocks.
     pub(crate) fn describe(&self) -> Cache {
         let blobs = self.list().into_iter().map(|(digest, blob, _)| (digest.to_string(), blob)).collect();
-        let (path, disk) = (self.data_dir.path.clone(), self.measure().disk);
-        Cache { path, limits: self.limits, disk, used: self.used(), blobs, sources: BTreeMap::new(), items: Vec::new() }
-    }
-
-    /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
-    pub(crate) fn ranges(&self, digest: &Digest) -> Vec<Range<u64>> {
-        let Some(pin) = self.held(digest) else {
-            return self.index().asleep.get(digest).map(|blob| 0..blob.size).into_iter().collect();
-        };
-        let mut pieces = pin.inventory().0;
-        pieces.retain(|(piece, _)| !pin.is_offloaded(*piece));
-        let runs = pieces.chunk_by(|piece, next| piece.0 + 1 == next.0);
-        runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end).collect()
+        let path = self.store.data_dir.path.clone();
+        let disk = self.store.measure().disk;
+        Cache {
+            path,
+            limits: self.store.limits,
+            disk,
+            used: self.store.used(),
+            blobs,
+            sources: BTreeMap::new(),
+            items: Vec::new(),
+        }
     }
 
     /// Evicts from `blobs`, or from all, until the cache uses at most `to` bytes. Blocks.
     pub(crate) fn prune(&self, blobs: Option<&HashSet<Digest>>, to: u64) -> Pruned {
-        let _alone = lock(&self.evicting);
+        let _alone = lock(&self.store.evicting);
         let selects = |digest: &Digest| blobs.is_none_or(|blobs| blobs.contains(digest));
-        let (mut freed, _) = self.evict(self.used(), Budget { soft: to, hard: to }, 0, selects);
+        let (mut freed, _) = self.store.evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects);
         // Offloaded pieces free only their records, so they go last.
-        let awake: Vec<_> = self.index().awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        let awake: Vec<_> = self.store.index().awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
         for (digest, pieces) in awake.into_iter().map(|blob| (blob.digest(), blob.offloaded())) {
-            if !pieces.is_empty() && self.used() > to {
-                freed += self.evict_from(digest, pieces);
+            if !pieces.is_empty() && self.store.used() > to {
+                freed += self.store.evict_from(digest, pieces);
             }
         }
-        let left = if self.used() > to { self.list() } else { Vec::new() };
+        let left = if self.store.used() > to { self.list() } else { Vec::new() };
         let kept = left.into_iter().filter(|(digest, ..)| selects(digest));
-        let retained = self.retained();
+        let retained = self.store.retained();
         let reason = |digest| match retained.contains_key(&digest) {
             true => "it is pinned or put: see `cache unpin` and `cache rm`",
             false => "it is being read",
@@ -69,14 +75,16 @@ impl Store {
 
     /// Compares the pieces of a blob with their checksums, and drops corrupt ones; none if it has no pieces. Blocks.
     pub(crate) fn verify(&self, digest: &Digest) -> Option<VerifiedBlob> {
-        let asleep = self.index().asleep.get(digest).copied();
+        let asleep = self.store.index().asleep.get(digest).copied();
         if let Some(blob) = asleep {
-            let checked = self.check_asleep(digest, blob);
-            let (corrupt, error) = (matches!(checked, Ok(None)).into(), checked.err().map(|error| error.to_string()));
+            let checked = self.store.check_asleep(digest, blob);
+            let corrupt = matches!(checked, Ok(None)).into();
+            let error = checked.err().map(|error| error.to_string());
             return Some(VerifiedBlob { pieces: 1, bytes: blob.size, corrupt, error });
         }
-        let pin = self.held(digest).filter(|pin| !pin.is_empty())?;
-        let (mut result, mut corrupt) = (VerifiedBlob::default(), Vec::new());
+        let pin = self.store.held(digest).filter(|pin| !pin.is_empty())?;
+        let mut result = VerifiedBlob::default();
+        let mut corrupt = Vec::new();
         for (piece, _) in pin.inventory().0 {
             match pin.is_sound(piece) {
                 Ok(None) => continue,
@@ -92,7 +100,7 @@ impl Store {
         }
         if !corrupt.is_empty() {
             tracing::warn!(blob = %digest, pieces = corrupt.len(), "corrupt pieces dropped; they are fetched again");
-            pin.evict(&corrupt, |gone| self.notify(*digest, gone.to_vec()));
+            pin.evict(&corrupt, |gone| self.store.notify(*digest, gone.to_vec()));
         }
         Some(VerifiedBlob { corrupt: corrupt.len() as u64, ..result })
     }

@@ -14,48 +14,46 @@ use crate::cache::index::Summary;
 use crate::cache::map::Map;
 use crate::cache::pieces::Sum;
 
-impl Store {
-    /// Moves a blob that is whole on this disk to `names`, which are not in use and state the same hash. Returns whether it did. Blocks.
-    pub(crate) fn rename(&self, digest: &Digest, names: &[Digest]) -> io::Result<bool> {
-        let Some(((last, others), (summary, sums))) = names.split_last().zip(self.whole(digest)) else {
-            return Ok(false);
-        };
-        let data = self.dir.file(digest, "data");
-        for name in others {
-            std::fs::copy(&data, self.dir.file(name, "data"))?;
-            self.take_in(*name, summary, &sums)?;
-        }
-        std::fs::rename(&data, self.dir.file(last, "data"))?;
-        self.unlink(digest);
-        self.take_in(*last, summary, &sums).map(|()| true)
+/// Moves a blob that is whole on this disk to `names`, which are not in use and state the same hash. Returns whether it did. Blocks.
+pub(crate) fn rename(store: &Store, digest: &Digest, names: &[Digest]) -> io::Result<bool> {
+    let Some(((last, others), (summary, sums))) = names.split_last().zip(whole(store, digest)) else {
+        return Ok(false);
+    };
+    let data = store.dir.file(digest, "data");
+    for name in others {
+        std::fs::copy(&data, store.dir.file(name, "data"))?;
+        take_in(store, *name, summary, &sums)?;
     }
+    std::fs::rename(&data, store.dir.file(last, "data"))?;
+    store.unlink(digest);
+    take_in(store, *last, summary, &sums).map(|()| true)
+}
 
-    /// A sleeping blob has no sums: it is checked when it wakes.
-    fn whole(&self, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> {
-        if let Some(asleep) = self.index().asleep.get(digest) {
-            return Some((*asleep, Vec::new()));
-        }
-        let pin = self.held(digest).filter(|pin| pin.proved() && !pin.has_daemon())?;
-        Some((pin.summary(), pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect()))
+/// A sleeping blob has no sums: it is checked when it wakes.
+fn whole(store: &Store, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> {
+    if let Some(asleep) = store.index().asleep.get(digest) {
+        return Some((*asleep, Vec::new()));
     }
+    let pin = store.held(digest).filter(|pin| pin.proved() && !pin.has_daemon())?;
+    Some((pin.summary(), pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect()))
+}
 
-    /// Enters a data file into the index.
-    fn take_in(&self, name: Digest, mut summary: Summary, sums: &[Option<Sum>]) -> io::Result<()> {
-        summary.allocated = allocated(&self.dir.file(&name, "data"));
-        if sums.is_empty() {
-            self.dir.cached.fetch_add(summary.size, Ordering::Relaxed);
-            self.dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);
-            self.index().asleep.insert(name, summary);
-            return Ok(());
-        }
-        let path = self.dir.file(&name, "pieces");
-        let map = private::options().write(true).create(true).truncate(true).open(&path)?;
-        Map::create(&map, &name, summary.size)?;
-        (0..).zip(sums).try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
-        Map::seal(&map, sums)?;
-        summary.allocated += allocated(&path);
-        let blob = Blob::reopen(&self.dir, name, summary).ok_or_else(|| io::Error::other("its map is unreadable"))?;
-        self.index().awake.insert(name, Arc::new(blob));
-        Ok(())
+/// Enters a data file into the index.
+fn take_in(store: &Store, name: Digest, mut summary: Summary, sums: &[Option<Sum>]) -> io::Result<()> {
+    summary.allocated = allocated(&store.dir.file(&name, "data"));
+    if sums.is_empty() {
+        store.dir.cached.fetch_add(summary.size, Ordering::Relaxed);
+        store.dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);
+        store.index().asleep.insert(name, summary);
+        return Ok(());
     }
+    let path = store.dir.file(&name, "pieces");
+    let map = private::options().write(true).create(true).truncate(true).open(&path)?;
+    Map::create(&map, &name, summary.size)?;
+    (0..).zip(sums).try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
+    Map::seal(&map, sums)?;
+    summary.allocated += allocated(&path);
+    let blob = Blob::reopen(&store.dir, name, summary).ok_or_else(|| io::Error::other("its map is unreadable"))?;
+    store.index().awake.insert(name, Arc::new(blob));
+    Ok(())
 }

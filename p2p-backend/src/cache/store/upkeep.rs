@@ -7,7 +7,6 @@ use nydus_rafs::Digest;
 
 use super::{Store, StoreError};
 use crate::cache::files::Stamp;
-use crate::cache::index::Index;
 use crate::cache::{buffers, lock};
 
 /// How long after its last read a blob's files are closed, and after which it may fall asleep.
@@ -29,38 +28,48 @@ pub(crate) enum Condition {
     Forbidden,
 }
 
-impl Store {
+/// Does the periodic work on a store.
+pub(crate) struct Caretaker<'s> {
+    store: &'s Store,
+}
+
+impl<'s> Caretaker<'s> {
+    pub(crate) fn of(store: &'s Store) -> Self {
+        Self { store }
+    }
+
     /// Runs a round; `before` is the result of the last one. Blocks.
     pub(crate) fn tend(&self, before: Condition) -> Condition {
-        let _alone = lock(&self.evicting);
-        let mut condition = match self.data_dir.is_intact() {
+        let _alone = lock(&self.store.evicting);
+        let mut condition = match self.store.data_dir.is_intact() {
             true => Condition::Intact,
             false if matches!(before, Condition::Intact | Condition::Restored) => Condition::Deleted,
             false => self.set_up_again(before),
         };
-        let is_suspect = self.dir.lost_files.swap(false, Ordering::Relaxed) || self.seems_deleted();
+        let is_suspect = self.store.dir.lost_files.swap(false, Ordering::Relaxed) || self.seems_deleted();
         if (is_suspect || condition != Condition::Intact) && self.drop_deleted() && condition == Condition::Intact {
             condition = Condition::Restored;
         }
-        let idle_since = self.dir.now().saturating_sub(IDLE);
-        self.dir.close_older(idle_since);
-        self.dir.recent.drop_older(idle_since);
+        let idle_since = self.store.dir.now().saturating_sub(IDLE);
+        self.store.dir.close_older(idle_since);
+        self.store.dir.recent.drop_older(idle_since);
         buffers::release_all();
-        let removed = self.index().shrink(idle_since, &self.retained());
-        removed.into_iter().for_each(|digest| self.notify(digest, Vec::new()));
-        self.overhead.store(self.data_dir.overhead(), Ordering::Relaxed);
-        if self.data_dir.is_locked() {
-            self.enforce(0);
-            self.warn_of_retained();
+        let removed = self.store.index().shrink(idle_since, &self.store.retained());
+        removed.into_iter().for_each(|digest| self.store.notify(digest, Vec::new()));
+        self.store.overhead.store(self.store.data_dir.overhead(), Ordering::Relaxed);
+        if self.store.data_dir.is_locked() {
+            self.store.enforce(0);
+            self.store.warn_of_retained();
         }
-        self.report();
+        self.store.report();
         condition
     }
 
     /// Offloads quiet blobs to nydusd, and drops the pieces that it no longer has. Blocks.
     pub(crate) fn follow_daemons(&self) {
-        let now = self.dir.now();
+        let now = self.store.dir.now();
         let blobs: Vec<_> = self
+            .store
             .index()
             .awake
             .values()
@@ -68,32 +77,17 @@ impl Store {
             .cloned()
             .collect();
         // nydusd may evict its copy.
-        for blob in blobs.iter().filter(|blob| self.is_locked() && !self.retained().contains_key(&blob.digest())) {
-            blob.follow_daemon(now, |gone| self.notify(blob.digest(), gone.to_vec()));
+        for blob in
+            blobs.iter().filter(|blob| self.store.is_locked() && !self.store.retained().contains_key(&blob.digest()))
+        {
+            blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
         }
-        self.metrics.offloaded.set(blobs.iter().map(|blob| blob.offloaded_bytes()).sum::<u64>().cast_signed());
-    }
-
-    /// Locks the directory, and at the first success loads its blobs.
-    pub(super) fn set_up(&self) -> Result<(), StoreError> {
-        self.data_dir.set_up()?;
-        if !self.is_loaded.load(Ordering::Relaxed) {
-            let Index { awake, asleep } = Index::load(&self.dir).map_err(StoreError::at(&self.dir.path))?;
-            let mut index = self.index();
-            // Blobs that are passing through have no files.
-            let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
-            for (digest, blob) in passing {
-                index.remove_asleep(&self.dir, &digest, true);
-                index.awake.insert(digest, blob).inspect(|loaded| _ = loaded.clear(true));
-            }
-            self.is_loaded.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+        self.store.metrics.offloaded.set(blobs.iter().map(|blob| blob.offloaded_bytes()).sum::<u64>().cast_signed());
     }
 
     fn set_up_again(&self, before: Condition) -> Condition {
-        let Err(error) = self.set_up() else {
-            tracing::info!(path = %self.data_dir.path.display(), "the cache directory was made again");
+        let Err(error) = self.store.set_up() else {
+            tracing::info!(path = %self.store.data_dir.path.display(), "the cache directory was made again");
             return Condition::Restored;
         };
         if before == Condition::Deleted {
@@ -102,7 +96,7 @@ impl Store {
         match error {
             StoreError::Taken { .. } => {
                 // Files of these names are now the other process's.
-                let digests = self.index().digests();
+                let digests = self.store.index().digests();
                 digests.into_iter().for_each(|digest| self.forget_files(digest, false));
                 Condition::Unusable
             }
@@ -116,34 +110,36 @@ impl Store {
     }
 
     fn is_deleted(&self, digest: &Digest) -> bool {
-        let blob = self.index().awake.get(digest).cloned();
+        let blob = self.store.index().awake.get(digest).cloned();
         match blob {
             Some(blob) => blob.is_deleted(),
-            None => matches!(self.dir.file(digest, "data").try_exists(), Ok(false)) && self.is_asleep(digest),
+            None => {
+                matches!(self.store.dir.file(digest, "data").try_exists(), Ok(false)) && self.store.is_asleep(digest)
+            }
         }
     }
 
     fn seems_deleted(&self) -> bool {
-        let index = self.index();
+        let index = self.store.index();
         let sample: Vec<_> = index.awake.keys().take(SAMPLE).chain(index.asleep.keys().take(SAMPLE)).copied().collect();
         drop(index);
-        sample.iter().any(|digest| self.is_deleted(digest)) || self.dir.holds_deleted()
+        sample.iter().any(|digest| self.is_deleted(digest)) || self.store.dir.holds_deleted()
     }
 
     /// Drops the blobs whose files something else has deleted; returns whether there were any.
     fn drop_deleted(&self) -> bool {
-        let mut deleted = self.index().digests();
+        let mut deleted = self.store.index().digests();
         deleted.retain(|digest| self.is_deleted(digest));
         deleted.iter().for_each(|digest| self.forget_files(*digest, true));
         if !deleted.is_empty() {
-            tracing::warn!(path = %self.dir.path.display(), blobs = deleted.len(), "cache files were deleted; their blobs are fetched again");
+            tracing::warn!(path = %self.store.dir.path.display(), blobs = deleted.len(), "cache files were deleted; their blobs are fetched again");
         }
         !deleted.is_empty()
     }
 
     fn forget_files(&self, digest: Digest, unlink: bool) {
-        let asleep = self.index().remove_asleep(&self.dir, &digest, unlink);
-        let pieces = asleep.map(|_| vec![0]).or_else(|| Some(self.held(&digest)?.clear(unlink)));
-        pieces.into_iter().filter(|pieces| !pieces.is_empty()).for_each(|pieces| self.notify(digest, pieces));
+        let asleep = self.store.index().remove_asleep(&self.store.dir, &digest, unlink);
+        let pieces = asleep.map(|_| vec![0]).or_else(|| Some(self.store.held(&digest)?.clear(unlink)));
+        pieces.into_iter().filter(|pieces| !pieces.is_empty()).for_each(|pieces| self.store.notify(digest, pieces));
     }
 }

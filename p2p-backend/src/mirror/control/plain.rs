@@ -62,5 +62,5 @@ async fn share_blob(State(store): State<Arc<ContentStore>>, body: Bytes) -> Repl
 }
 
 async fn share_image(State(own): Own, body: Bytes) -> Reply {
-    Ok(Json(own.proxy.record_if_public(&parse(&body)?).await).into_response())
+    Ok(Json(own.proxy.records.record_if_public(&parse(&body)?).await).into_response())
 }
