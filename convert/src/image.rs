@@ -27,9 +27,9 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use nydus_host::input;
 use nydus_rafs::blob::section::{self, SectionError};
 use nydus_rafs::{BlobId, Bootstrap, bootstrap};
-use nydus_registry::input;
 
 /// Opens a bootstrap file, or the bootstrap inlined in a blob.
 pub fn open(path: &Path) -> anyhow::Result<Bootstrap<Vec<u8>>> {

@@ -12,7 +12,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nydus_registry::{Backend, input, text};
+use nydus_host::{input, text};
+use nydus_registry::Backend;
 use serde_json::{Value, json};
 
 mod document;

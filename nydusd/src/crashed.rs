@@ -57,5 +57,5 @@ pub fn clear(mountpoint: &Path) {
 
 /// Recreates the directory of a socket or a log file, which an operator may have removed.
 pub fn restore_parent_dir(file: &Path) -> std::io::Result<()> {
-    nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
+    nydus_host::private::create_dir(file.parent().unwrap_or(Path::new("")))
 }

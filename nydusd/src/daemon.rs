@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock};
 use std::time::Duration;
 
+use nydus_host::space::Limits;
+use nydus_host::sync::lock;
 use nydus_registry::http::Pools;
-use nydus_registry::space::Limits;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -392,8 +393,4 @@ impl Daemon {
     fn stores(&self) -> MutexGuard<'_, HashMap<PathBuf, Store>> {
         lock(&self.0.stores)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

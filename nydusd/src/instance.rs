@@ -5,9 +5,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Instant, SystemTime};
 
+use nydus_host::sync::lock;
 use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
 use nydus_registry::{Backend, Credential, CredentialSource, Route, RouteOptions};
@@ -498,8 +499,4 @@ impl Drop for Instance {
     fn drop(&mut self) {
         self.stop.cancel();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

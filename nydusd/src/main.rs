@@ -4,17 +4,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use nydus_host::{input, text};
 use nydus_registry::BackendKind;
-use nydus_registry::{input, text};
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
 use nydusd::cli::{self, Action, Invocation};
-use nydusd::config;
 use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
 use nydusd::instance::AnySpec;
-use nydusd::{crashed, limits, log, server};
+use nydusd::{config, crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {

@@ -15,7 +15,7 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use nydus_registry::{private, text};
+use nydus_host::{private, text};
 use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;

@@ -20,13 +20,7 @@ pub(crate) mod pieces;
 mod recent;
 pub(crate) mod store;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use nydus_scheduler::grid::MAX_PIECES;
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The locks of the piece table; `tests/interleavings.rs` replaces them.
 mod sync {

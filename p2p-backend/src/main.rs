@@ -10,8 +10,8 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 use nydus_backend::mirror::config::DEFAULT_PATH;
 use nydus_backend::mirror::{Config, ExtraConfig, Mirror};
-use nydus_registry::space::Size;
-use nydus_registry::text::{self, OneLine};
+use nydus_host::space::Size;
+use nydus_host::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

@@ -20,8 +20,8 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use nydus_registry::listener::HttpServer;
-use nydus_registry::space;
+use nydus_control::listener::HttpServer;
+use nydus_host::space;
 use nydus_scheduler::AuthKeys;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -257,7 +257,7 @@ impl Mirror {
         let in_cluster = self.swarm.is_some();
         let quit = quit.child_token();
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        nydus_registry::private::check_dir(&self.health.data_dir);
+        nydus_host::private::check_dir(&self.health.data_dir);
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             let routes = self.features.peer_routes(services);

@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_control::socket::collections as api;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
-use nydus_registry::control::collections as api;
 use nydus_scheduler::Peer;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::watch;
 
-use crate::cache::lock;
 use crate::collections::address::{Address, Addresses};
 use crate::collections::ledger::{Claim, Ledger};
 use crate::collections::lister::Lister;
@@ -343,8 +343,7 @@ impl Models {
         if !layer.starts_with(b"\x1f\x8b") {
             return Ok(layer.into());
         }
-        let unpack =
-            move || nydus_registry::input::read_stream(flate2::read::MultiGzDecoder::new(&layer[..]), MAX_LAYER);
+        let unpack = move || nydus_host::input::read_stream(flate2::read::MultiGzDecoder::new(&layer[..]), MAX_LAYER);
         let tar = self.tasks.blocking(unpack).await;
         tar.map(Bytes::from)
             .map_err(|error| Error::Invalid(format!("{}: its bootstrap cannot be unpacked: {error}", listing.address)))

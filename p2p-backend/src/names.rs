@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
+use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::{Access, Object};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::document::{Document, seconds_since_1970};
-use crate::cache::lock;
 use crate::documents::Documents;
 use crate::origin::split_hash;
 use crate::scope::Scopes;

@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::{Object, Peer, View};
 
 use crate::cache::document::MAX_DOCUMENT;
-use crate::cache::lock;
 use crate::cluster::identity::Identity;
 use crate::cluster::member::{Member, Standing};
 use crate::cluster::{Node, PeerRoute, RequestError, SignedAttestation, Table};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nydus_registry::control::collections::{Item, Released};
+use nydus_control::socket::collections::{Item, Released};
 use nydus_scheduler::Object;
 
 use crate::cache::document::{LOCATOR, seconds_since_1970};

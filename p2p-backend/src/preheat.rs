@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
+use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
+use nydus_host::sync::lock;
 use nydus_scheduler::grid::PIECE;
 use tokio::sync::watch;
 
-use crate::cache::lock;
 use crate::cluster::member::{Member, Standing};
 use crate::collections::address::Address;
 use crate::collections::artifact::Platform;

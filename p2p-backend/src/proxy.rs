@@ -29,12 +29,12 @@ use futures::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LINK, RANGE, WARNING};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cache::lock;
 use crate::counters::{Metrics, ResponseLabels};
 use crate::origin::{Credential, Origin};
 use crate::scope::Scopes;

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
+use nydus_control::socket::collections as api;
+use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
-use nydus_registry::control::collections as api;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::{Check, PIECE};
 
 use crate::cache::document::seconds_since_1970;
-use crate::cache::lock;
 use crate::cache::store::{Inspector, Store};
 use crate::collections::ledger::{Ledger, Reservation};
 use crate::collections::lister::Lister;

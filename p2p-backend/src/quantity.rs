@@ -14,7 +14,7 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D
 /// Deserializes a size, in all the spellings that `quota` takes.
 pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let text = String::deserialize(from)?;
-    let size = parse_size(&text).or_else(|| text.parse().ok().map(|nydus_registry::space::Size(bytes)| bytes));
+    let size = parse_size(&text).or_else(|| text.parse().ok().map(|nydus_host::space::Size(bytes)| bytes));
     size.ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
 }
 

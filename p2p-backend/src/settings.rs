@@ -13,9 +13,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_host::space::{Limits, Share, Size};
+use nydus_host::text::{from_toml, without_userinfo};
 use nydus_registry::registry::WHOLE_BLOB;
-use nydus_registry::space::{Limits, Share, Size};
-use nydus_registry::text::{from_toml, without_userinfo};
 use serde::{Deserialize, Deserializer};
 
 use crate::cluster;

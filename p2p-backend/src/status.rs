@@ -14,10 +14,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use nydus_registry::control::status::{Cluster, Node, NodeState, Traffic};
+use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
+use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
 
-use crate::cache::lock;
 use crate::cache::store::{Inspector, Store};
 use crate::cluster::member::{Member, Standing};
 use crate::cluster::{DocumentRequest, PeerRoute};

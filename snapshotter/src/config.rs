@@ -4,8 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
-use nydus_registry::input;
-use nydus_registry::text::from_toml;
+use nydus_host::input;
+use nydus_host::text::from_toml;
 use toml::Table;
 
 use crate::api::server::SocketOwner;

@@ -25,7 +25,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use nydus_registry::private;
+use nydus_host::private;
 use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
-use nydus_registry::private;
-use nydus_registry::text::{self, OneLine};
+use nydus_host::private;
+use nydus_host::text::{self, OneLine};
 use nydus_snapshotter::cli::{self, Cli};
 use nydus_snapshotter::config::{Config, LogTo, Settings};
 use nydus_snapshotter::run;
@@ -65,7 +65,8 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
 
 fn open_log(config: &Config) -> Result<()> {
     // Libraries log every frame at debug level, so only their warnings are kept.
-    let own_crates = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_registry", "nydusd"];
+    let own_crates =
+        ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_control", "nydus_host", "nydus_registry", "nydusd"];
     let filter = Targets::new()
         .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
         .with_targets(own_crates.map(|target| (target, config.log_level)));

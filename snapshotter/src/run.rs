@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use nydus_registry::offload::Name;
-use nydus_registry::private::is_full;
+use nydus_control::offload::Name;
+use nydus_host::private::is_full;
 use nydusd::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -23,19 +23,17 @@ use crate::api::system_api::{self, Sources};
 use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
-use crate::daemons::template;
-use crate::daemons::{self, Daemons};
+use crate::daemons::{self, Daemons, template};
 use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
-use crate::snapshots::Snapshots;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
-use crate::snapshots::overlay;
 use crate::snapshots::plain::PlainImages;
 use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::sharing::Sharing;
+use crate::snapshots::{Snapshots, overlay};
 use crate::status::full_text;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
@@ -60,7 +58,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     refuse_foreign_root(&config.root)?;
     private_directory(&config.root)?;
-    nydus_registry::private::check_dir(&config.root);
+    nydus_host::private::check_dir(&config.root);
     // The mount table has resolved paths, and a symlink may be changed later.
     config.root = canonical(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
@@ -248,7 +246,7 @@ async fn serve_own_socket(sources: Sources) -> Result<()> {
 }
 
 fn private_directory(path: &Path) -> Result<()> {
-    nydus_registry::private::create_dir(path).with_context(|| format!("creating {}", path.display()))
+    nydus_host::private::create_dir(path).with_context(|| format!("creating {}", path.display()))
 }
 
 fn canonical(path: &Path) -> Result<PathBuf> {

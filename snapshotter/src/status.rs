@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use nydus_registry::private::is_full;
+use nydus_host::private::is_full;
 use tonic::{Code, Status};
 
 /// A snapshot call failed.
@@ -99,7 +99,7 @@ impl SnapshotError {
 
 /// Returns an error's message with all causes, on one line.
 pub fn full_text(error: &dyn std::error::Error) -> String {
-    nydus_registry::text::report(error)
+    nydus_host::text::report(error)
 }
 
 impl From<SnapshotError> for Status {

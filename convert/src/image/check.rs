@@ -42,7 +42,7 @@ fn print_tree(tree: &Tree, out: &mut impl Write) -> std::io::Result<()> {
         writeln!(
             out,
             "inode: path {} mode {:o} uid {} gid {}",
-            nydus_registry::text::printable(&path.to_string_lossy()),
+            nydus_host::text::printable(&path.to_string_lossy()),
             node.stat.permissions,
             node.stat.uid,
             node.stat.gid

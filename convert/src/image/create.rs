@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
+use nydus_host::input;
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, NodeKind, Tree};
-use nydus_registry::input;
 
 pub use super::output::{BlobTarget, BootstrapTarget};
 use super::output::{BootstrapFile, Output, open_blob, persist_blob, temp_dir_for};

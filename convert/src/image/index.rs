@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nydus_host::{private, text};
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::blob::write::{Form, Sealed};
 use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, Compressor, Digest};
-use nydus_registry::{private, text};
 use serde::Serialize;
 
 use crate::bootstrap::{self, Blob, Style};

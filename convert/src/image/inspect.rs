@@ -8,8 +8,8 @@ use std::io::{self, BufRead, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use nydus_host::input::MAX_LIST;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
-use nydus_registry::input::MAX_LIST;
 use serde_json::{Value, json};
 
 pub use crate::compat::inspect::*;

@@ -150,7 +150,7 @@ impl Toc {
     ///
     /// If it is invalid, or the layer's chunks cannot be read individually.
     pub fn parse(json: &[u8]) -> Result<Self, EstargzError> {
-        let document: Document = nydus_registry::text::from_json(json)?;
+        let document: Document = nydus_host::text::from_json(json)?;
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }

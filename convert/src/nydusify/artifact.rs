@@ -9,7 +9,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, bail, ensure};
-use nydus_registry::control::collections::check_title;
+use nydus_control::socket::collections::check_title;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
@@ -257,7 +257,7 @@ fn permissions(layer: &Descriptor) -> anyhow::Result<u16> {
         #[serde(default)]
         mode: u32,
     }
-    let metadata = layer.annotations.get(FILE_METADATA).map(nydus_registry::text::from_json::<Metadata>).transpose();
+    let metadata = layer.annotations.get(FILE_METADATA).map(nydus_host::text::from_json::<Metadata>).transpose();
     let metadata = metadata.with_context(|| format!("its annotation {FILE_METADATA} is invalid: fix or remove it"))?;
     // Writers in Go give 0 for a mode that was not set.
     let mode = metadata.map(|metadata| metadata.mode & 0o777).filter(|&mode| mode != 0).unwrap_or(0o644);

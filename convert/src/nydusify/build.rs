@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use nydus_host::input;
 use nydus_rafs::blob::write::Form;
 use nydus_rafs::{BlobId, Bootstrap, Tree};
-use nydus_registry::input;
 use nydus_registry::store::Bucket;
 
 use super::base;

@@ -140,7 +140,7 @@ pub(crate) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String
                     bail!("the files beside the bootstrap are larger than the limit of {limit} bytes");
                 };
                 left = rest;
-                nydus_registry::input::read_stream(Body(&mut archive), entry.size)
+                nydus_host::input::read_stream(Body(&mut archive), entry.size)
             };
             let bytes = bytes.with_context(|| name.clone())?;
             members.push((name, bytes));
@@ -154,7 +154,7 @@ struct Body<'a, R>(&'a mut Archive<R>);
 
 impl<R: Read> Read for Body<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.read_body(into).map_err(|error| io::Error::other(nydus_registry::text::report(&error)))
+        self.0.read_body(into).map_err(|error| io::Error::other(nydus_host::text::report(&error)))
     }
 }
 

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use nydus_host::text;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::{Algorithm, Bootstrap, Chunk, ChunkTable};
 use nydus_registry::registry::Reference;
-use nydus_registry::text;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use nydus_host::private;
 use nydus_rafs::Bootstrap;
-use nydus_registry::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::store::Bucket;
 

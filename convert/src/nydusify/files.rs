@@ -5,9 +5,10 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use anyhow::Context as _;
+use nydus_host::private;
 use nydus_rafs::tree::Reading;
 use nydus_rafs::{Bootstrap, NodeKind};
-use nydus_registry::{Config, private};
+use nydus_registry::Config;
 use serde_json::json;
 use tempfile::TempDir;
 

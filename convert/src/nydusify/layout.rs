@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use nydus_host::{input, text};
 use nydus_rafs::{Algorithm, Sha256};
 use nydus_registry::registry::{Manifest, Reference};
-use nydus_registry::{input, text};
 use serde::Deserialize;
 
 use crate::layer::stream::LayerCompression;

@@ -3,12 +3,11 @@
 //! The marker is in the work directory and survives a killed conversion. The next conversion then checks each digest before uploading,
 //! although the target looks empty.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use nydus_host::private;
 use nydus_rafs::Algorithm;
-use nydus_registry::private;
 
 use super::location::Location;
 

@@ -126,5 +126,5 @@ pub(super) async fn backend(
 
 /// Writes a file that only its owner can read: the configuration holds the credential.
 fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    nydus_registry::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
+    nydus_host::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
 }

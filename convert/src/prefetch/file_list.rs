@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use nydus_registry::text::{decode, from_json};
+use nydus_host::text::{decode, from_json};
 use serde::Deserialize;
 
 /// An error in parsing a file list.

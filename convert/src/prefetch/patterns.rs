@@ -8,7 +8,7 @@ use std::io::{self, BufRead};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 
-use nydus_registry::{input, text};
+use nydus_host::{input, text};
 
 /// Parses one pattern per line. Relative paths are skipped with a warning.
 ///

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use hyper::Method;
-use nydus_registry::space::{Disk, Limits};
+use nydus_host::space::{Disk, Limits};
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, ClientError, json};

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use nydus_host::private;
 use nydus_rafs::{BlobId, Chunk, Verified as VerifiedChunk};
-use nydus_registry::private;
 
 use super::chunk_map::{Record, overlapping};
 use super::claim::{Claim, Claims};

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use nydus_host::space::Limits;
+use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
-use nydus_registry::space::Limits;
-use nydus_registry::{input, private};
 
 use super::blob::BlobCache;
 use super::eviction::{Checks, Images};

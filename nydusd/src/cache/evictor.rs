@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use nydus_registry::space::{Disk, Size};
+use nydus_host::space::{Disk, Size};
 
 use super::directory::{CacheDir, Shared};
 use super::eviction::{Candidate, Holding, Holdings, Outcome, Rank};

@@ -12,7 +12,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
 use nix::fcntl::{FcntlArg, fcntl};
-use nydus_registry::input;
+use nydus_host::input;
 
 use super::directory::CacheDir;
 use super::file::CacheFile;

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::unistd::{Whence, lseek};
+use nydus_host::{private, uncached};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
-use nydus_registry::{private, uncached};
 use xattr::FileExt as _;
 
 use super::chunk_map::{ChunkMap, Record};

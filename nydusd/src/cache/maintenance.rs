@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use nydus_registry::space::Disk;
+use nydus_host::space::Disk;
 
 use super::blob::Verified;
 use super::directory::CacheDir;

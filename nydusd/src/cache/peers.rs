@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use nydus_registry::{input, private};
+use nydus_host::{input, private};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 

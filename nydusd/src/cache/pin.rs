@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
-use nydus_registry::uncached;
+use nydus_host::uncached;
 
 use super::blob::BlobCache;
 use super::layout::{BLOCK, Layout};

@@ -7,7 +7,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nydus_registry::space::{Budget, Disk, Limits};
+use nydus_host::space::{Budget, Disk, Limits};
 
 /// How long a writer waits for credit.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,15 +5,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_host::text::without_value;
 use nydus_registry::Backend;
-use nydus_registry::text::without_value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::registry;
 use super::schema::{FileCache, V1, V2};
-use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs};
+use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs, registry};
 
 /// In bytes.
 const MAX_BATCH_SIZE: u64 = 0x1000_0000;

@@ -1,6 +1,6 @@
 //! Keys that only Shoal has. [`Config`](super::Config) cannot take new fields, because other crates construct it.
 
-use nydus_registry::space::{Limits, Size};
+use nydus_host::space::{Limits, Size};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

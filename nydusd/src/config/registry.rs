@@ -2,8 +2,8 @@
 //!
 //! Empty values are checked at mount time: a template has no host and no repository yet.
 
+use nydus_host::text::without_userinfo;
 use nydus_registry::config::{Mirror, Registry};
-use nydus_registry::text::without_userinfo;
 
 use super::ConfigError;
 

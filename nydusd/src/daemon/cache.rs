@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::{join, join_all};
+use nydus_host::space::Limits;
+use nydus_host::sync::lock;
+use nydus_host::text;
 use nydus_rafs::BlobId;
-use nydus_registry::space::Limits;
-use nydus_registry::{Route, text};
+use nydus_registry::Route;
 
-use super::{Daemon, Inner, lock};
+use super::{Daemon, Inner};
 use crate::api::cache::{
     BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
 };

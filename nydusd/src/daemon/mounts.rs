@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
+use nydus_host::sync::lock;
 use nydus_registry::CredentialSource;
 use serde_json::Value;
 
-use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT, lock};
+use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT};
 use crate::api::erofs::{ErofsRequest, ErofsState};
 use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;

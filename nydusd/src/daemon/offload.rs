@@ -1,10 +1,10 @@
-//! Serves the node's mirror the pieces that the cache has byte for byte ([`nydus_registry::offload`]).
+//! Serves the node's mirror the pieces that the cache has byte for byte ([`nydus_control::offload`]).
 
 use std::io;
 use std::sync::Arc;
 
+use nydus_control::offload::{Listing, Name, PIECE, Request};
 use nydus_rafs::{Algorithm, BlobId};
-use nydus_registry::offload::{Listing, Name, PIECE, Request};
 
 use super::Daemon;
 use crate::cache::CachedBlob;

@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nydus_registry::input;
+use nydus_host::input;
+use nydus_host::sync::lock;
 
-use super::{Daemon, DaemonError, lock};
+use super::{Daemon, DaemonError};
 use crate::config::AnyConfig;
 use crate::fuse::inodes::MountIndex;
 use crate::fuse::namespace::saved::Image;

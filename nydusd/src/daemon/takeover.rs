@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session, lock};
+use nydus_host::sync::lock;
+
+use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
 use crate::api::types::DaemonState;
 use crate::failover::{HolderClient, Inherited, holder_socket, supervisor};
 use crate::fuse::namespace::Changed;

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nydus_registry::input;
+use nydus_host::input;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Inheritance, send, socket_pair};

@@ -17,7 +17,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use nydus_registry::private;
+use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
 use super::message::{FromHolder, ToHolder, receive, send, socket_pair};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use nydus_registry::input;
+use nydus_host::input;
 
 use super::{LAYOUT_FLAG, VARIABLE};
 use crate::fuse::requests::LAYOUT;

@@ -12,10 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use nydus_host::input;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{BlobInfo, ChunkTable, FormatError};
-use nydus_registry::{Route, Urgency, input};
+use nydus_registry::{Route, Urgency};
 
 use super::error::ReadError;
 use super::transfer::FetchContext;

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_host::uncached;
 use nydus_rafs::BlobId;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
 use nydus_registry::http::Steps;
-use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency, uncached};
+use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
 
 use super::counters::Counters;

@@ -8,9 +8,9 @@ use std::io::{self, Seek as _};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nydus_host::input;
 use nydus_rafs::blob::section;
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, Bootstrap, Digest, bootstrap};
-use nydus_registry::input;
 use serde::{Deserialize, Serialize};
 
 use super::InstanceError;

@@ -4,10 +4,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nydus_registry::text;
+use nydus_host::sync::lock;
+use nydus_host::text;
 use tokio::sync::Semaphore;
 
-use super::{Instance, Loaded, lock};
+use super::{Instance, Loaded};
 use crate::fetch::blocking;
 use crate::prefetch::completion;
 

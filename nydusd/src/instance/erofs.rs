@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
+use nydus_host::text;
 use nydus_rafs::{FormatError, Kind};
-use nydus_registry::text;
 
-use super::{Instance, Loaded, lock};
+use super::{Instance, Loaded};
 use crate::api::erofs::ErofsState;
 use crate::cache::CachedBlob;
 use crate::fetch::{FetchPriority, blocking};

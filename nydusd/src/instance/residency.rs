@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
 use std::time::Instant;
 
+use nydus_host::sync::lock;
 use nydus_rafs::Bootstrap;
 
+use super::InstanceError;
 use super::bootstrap::BootstrapFile;
 use super::loaded::Loaded;
 use super::timer::IdleTimer;
-use super::{InstanceError, lock};
 use crate::cache::OpenFiles;
 use crate::prefetch::{History, PrefetchMetrics};
 

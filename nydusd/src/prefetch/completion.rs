@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use nydus_registry::space::Size;
+use nydus_host::space::Size;
 use tokio::time::Instant;
 
 use super::bulk::RateLimiter;

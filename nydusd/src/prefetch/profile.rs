@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, Chunk};
-use nydus_registry::{input, private};
 use tempfile::NamedTempFile;
 
 const MAX_RUNS: usize = 3;

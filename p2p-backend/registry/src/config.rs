@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use nydus_host::text::{without_userinfo, without_value};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -16,7 +17,6 @@ use serde_json::Value;
 pub use backend::{Backend, Store};
 
 use crate::http::{Timeouts, Tls};
-use crate::text::{without_userinfo, without_value};
 
 /// Backend types of upstream nydusd that are not implemented.
 const UNSUPPORTED: [&str; 1] = ["localdisk"];

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-
-use crate::{input, text};
+use nydus_host::{input, text};
 
 /// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -180,8 +179,8 @@ pub mod docker_config {
     use serde::Deserialize;
 
     use super::{Credential, run_helper};
-    use crate::input;
-    use crate::text::from_json;
+    use nydus_host::input;
+    use nydus_host::text::from_json;
 
     /// Names of Docker Hub; credential helpers use the last one.
     const HUB: [&str; 5] = [

@@ -24,13 +24,13 @@ mod resolver;
 mod steps;
 mod tunnel;
 
-use crate::registry::lock;
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use reqwest::{Method, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 

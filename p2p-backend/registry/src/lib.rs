@@ -2,40 +2,26 @@
 //!
 //! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
 //! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs (`control`, `input`, `listener`, `offload`, `private`, `space`, `store`, `text`, `uncached`), and may change in any release.
+//! requests, or are shared by all programs, and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;
 pub mod config;
-#[doc(hidden)]
-pub mod control;
 pub mod credentials;
 mod error;
 pub mod go_flags;
 pub mod http;
-#[doc(hidden)]
-pub mod input;
-#[doc(hidden)]
-pub mod listener;
 pub mod localfs;
 pub mod memory;
 pub mod metrics;
-#[doc(hidden)]
-pub mod offload;
 pub mod overview;
-#[doc(hidden)]
-pub mod private;
 pub mod registry;
 pub mod route;
 #[doc(hidden)]
-pub mod space;
-#[doc(hidden)]
 pub mod store;
-#[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
-pub mod uncached;
 
+#[doc(hidden)]
+pub use compat::moved::*;
 pub use config::{Backend, BackendKind, Config};
 pub use credentials::Credential;
 pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};

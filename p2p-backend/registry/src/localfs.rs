@@ -74,7 +74,7 @@ impl LocalFs {
         };
         let mut first = None;
         for path in candidates {
-            match crate::input::open(&path) {
+            match nydus_host::input::open(&path) {
                 Ok((file, size)) => {
                     // A failed download leaves an empty file; another directory may have the blob.
                     if size > 0 || self.dirs.len() < 2 {

@@ -4,15 +4,16 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 
 use crate::error::SourceError;
-use crate::registry::lock;
 
 /// A fault of one read.
 #[derive(Debug, Clone, PartialEq, Eq)]

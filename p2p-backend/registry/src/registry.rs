@@ -21,10 +21,11 @@ mod token;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use reqwest::{Request, Url};
 use tokio::sync::OnceCell;
 
@@ -409,11 +410,6 @@ fn secret(text: &str) -> Result<HeaderValue, RegistryError> {
     let mut value = HeaderValue::from_str(text).map_err(|_| RegistryError::Name("a credential".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // The guarded data is consistent between any two statements, so poisoning can be ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Converts configured `name: value` pairs to headers. The error is the name of the first invalid pair.

@@ -31,6 +31,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
@@ -49,7 +50,7 @@ use crate::http::{Pools, Timeouts};
 use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
-use crate::registry::{Progress, lock};
+use crate::registry::Progress;
 
 /// Minimum interval between warnings about the same failure of one blob; the others are logged at `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);

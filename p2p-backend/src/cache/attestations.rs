@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
-use nydus_registry::{input, private};
 use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
 use nydus_scheduler::protocol::PieceAttestation;

@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use nydus_registry::{input, private};
+use nydus_host::{input, private};
 use nydus_scheduler::SavedGrant;
 
 const MAGIC: &[u8; 8] = b"shoalrt2";

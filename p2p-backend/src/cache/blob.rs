@@ -21,19 +21,20 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
+use nydus_control::offload::{Listing, Name, Request};
+use nydus_host::sync::lock;
+use nydus_host::{input, private, uncached};
 use nydus_rafs::Digest;
-use nydus_registry::offload::{Listing, Name, Request};
-use nydus_registry::{input, private, uncached};
 use nydus_scheduler::Object;
 use serde::{Deserialize, Serialize};
 
+use super::buffers;
 use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::Summary;
 use super::inflight::FetchGroup;
 use super::map::Map;
 use super::pieces::{Claim, PIECE, PieceSource, Sum, Table};
-use super::{buffers, lock};
 
 /// From this size on a blob bypasses the page cache, and may be offloaded.
 const LARGE: u64 = 32 << 20;
@@ -56,7 +57,7 @@ const QUIET: Stamp = 20_000_000;
 /// Unanswered questions in a row after which nydusd counts as gone: more than a restart or a boot takes.
 const MAX_FAILURES: u32 = 15;
 
-const _: () = assert!(PIECE == nydus_registry::offload::PIECE);
+const _: () = assert!(PIECE == nydus_control::offload::PIECE);
 
 #[derive(Debug, Default)]
 struct Offload {

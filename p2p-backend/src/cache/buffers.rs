@@ -3,8 +3,7 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-
-use super::lock;
+use nydus_host::sync::lock;
 
 const MAX_FREE: usize = 8;
 /// Sizes that recur are multiples of this.

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use nix::fcntl::{Flock, FlockArg};
-use nydus_registry::private;
+use nydus_host::private;
+use nydus_host::sync::lock;
 
 use super::files::allocated;
-use super::lock;
 use super::store::StoreError;
 
 /// The files beside the blobs. The directory may be shared, so others do not count.

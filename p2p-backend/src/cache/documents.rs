@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
-use nydus_registry::{input, private};
 
 use super::document::Document;
 use super::files::{Stamp, allocated, stamp};
-use super::lock;
 use super::store::{Allocation, Store};
 
 /// Documents take this fraction of the cache's room, up to this many bytes.
@@ -206,7 +206,7 @@ impl DocumentStore {
 
 #[cfg(test)]
 mod tests {
-    use nydus_registry::space::Limits;
+    use nydus_host::space::Limits;
 
     use super::*;
     use crate::counters::Metrics;

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 
+use nydus_host::space::Budget;
 use nydus_rafs::Digest;
-use nydus_registry::space::Budget;
 
 use super::files::Stamp;
 

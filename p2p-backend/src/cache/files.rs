@@ -22,11 +22,11 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::resource::{Resource, getrlimit};
+use nydus_host::private;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
-use nydus_registry::private;
 use nydus_scheduler::Object;
 
-use super::lock;
 use super::map::Map;
 use super::pieces::PIECE;
 use super::recent::RecentPieces;

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use nydus_host::private;
 use nydus_rafs::Digest;
-use nydus_registry::private;
 
 use super::blob::Blob;
 use super::files::{BlobDir, Stamp, is_small, stamp};

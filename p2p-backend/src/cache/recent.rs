@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 
 use super::files::Stamp;
-use super::lock;
 use super::pieces::Sum;
 
 /// More than a caller's read-ahead in a cluster.

@@ -16,9 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
+use nydus_host::space::{Budget, Disk, Limits, Size, lacks_inodes};
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
-use nydus_registry::space::{Budget, Disk, Limits, Size, lacks_inodes};
-use nydus_registry::{input, private};
 use nydus_scheduler::Object;
 use tokio::sync::mpsc;
 
@@ -28,7 +29,6 @@ use super::eviction::{Candidate, Evicted, Load, choose, fits};
 use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
-use super::lock;
 use super::pieces::{Claim, PIECE, PieceSource, Sum};
 use crate::counters::Metrics;
 

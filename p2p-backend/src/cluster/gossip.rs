@@ -24,7 +24,7 @@ use libp2p::multiaddr::{Multiaddr, Protocol};
 use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{ConnectionId, DialError, NetworkBehaviour, SwarmEvent};
 use libp2p::{PeerId, SwarmBuilder, Transport as _, noise, tcp, yamux};
-use nydus_registry::listener::{Share, Slots};
+use nydus_control::listener::{Share, Slots};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, TransportEvent};
 use libp2p::multiaddr::{Multiaddr, Protocol};
 use libp2p::{Transport, TransportError};
-use nydus_registry::listener::Slots;
+use nydus_control::listener::Slots;
 
 /// A transport whose incoming connections hold a slot until their handshake ends.
 pub(super) struct HandshakeLimit<O> {

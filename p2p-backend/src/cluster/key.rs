@@ -8,7 +8,7 @@ use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use nydus_registry::input;
+use nydus_host::input;
 
 /// Keys that are accepted at a time.
 const MAX_KEYS: usize = 2;

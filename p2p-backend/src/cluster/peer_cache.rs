@@ -12,7 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use nydus_registry::{input, private};
+use nydus_host::{input, private};
 
 const MAX_ADDRESSES: usize = 64;
 

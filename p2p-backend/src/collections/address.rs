@@ -11,9 +11,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use nydus_host::text::without_userinfo;
 use nydus_rafs::Digest;
 use nydus_registry::registry::Reference;
-use nydus_registry::text::without_userinfo;
 use url::Url;
 
 use super::put::PutId;

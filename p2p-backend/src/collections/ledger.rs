@@ -13,9 +13,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use nydus_control::socket::collections::Item;
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
-use nydus_registry::control::collections::Item;
-use nydus_registry::{input, private};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -23,7 +24,6 @@ use super::address::Address;
 use super::listing::Listing;
 use super::put::PutId;
 use crate::cache::document::seconds_since_1970;
-use crate::cache::lock;
 use crate::cache::store::{Inspector, Retained, Store};
 use crate::tasks::Tasks;
 

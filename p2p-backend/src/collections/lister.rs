@@ -3,6 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use nydus_host::sync::lock;
+
 use super::address::{Address, Addresses};
 use super::artifact::Artifacts;
 use super::ledger::Ledger;
@@ -11,7 +13,6 @@ use super::put::{PutId, read_index};
 use super::reading::Reader;
 use super::revisions::Revisions;
 use super::{Caller, Error, weights};
-use crate::cache::lock;
 use crate::settings::Settings;
 use crate::sources::catalog::Catalog;
 use crate::upstream::source::path;

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use nydus_control::socket::collections as api;
 use nydus_rafs::Digest;
-use nydus_registry::control::collections as api;
 use nydus_scheduler::grid::{Check, MAX_PIECES, PIECE};
 use nydus_scheduler::{Access, Object};
 

@@ -8,8 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use nydus_control::socket::collections as api;
 use nydus_rafs::{Algorithm, Digest};
-use nydus_registry::control::collections as api;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::PIECE;
 use serde::{Deserialize, Serialize};

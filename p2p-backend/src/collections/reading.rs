@@ -9,7 +9,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
-use nydus_registry::control::collections::Status;
+use nydus_control::socket::collections::Status;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Access, AuthKeys, Object};

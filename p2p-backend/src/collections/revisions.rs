@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::address::Address;
-use crate::cache::lock;
 use crate::documents::{Documents, among_members, is_due};
 use crate::services::Services;
 

@@ -3,9 +3,9 @@
 //! | request | what it does |
 //! | --- | --- |
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
-//! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_registry::control`] |
-//! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_registry::control::collections`] |
-//! | `/indexes`, `/store` | see [`nydus_registry::control::plain`] |
+//! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_control::socket`] |
+//! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
+//! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
 mod plain;
@@ -23,9 +23,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_control::socket::{Cache, Prune, Pruned, SOCKET, Verify};
+use nydus_host::private;
 use nydus_rafs::Digest;
-use nydus_registry::control::{Cache, Prune, Pruned, SOCKET, Verify};
-use nydus_registry::private;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;

@@ -8,8 +8,8 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, StatusCode, Uri};
-use nydus_registry::input;
-use nydus_registry::listener::{Connection, is_proxied};
+use nydus_control::listener::{Connection, is_proxied};
+use nydus_host::input;
 use url::Url;
 
 use crate::counters::{Metrics, ResponseLabels};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::StatusCode;
-use nydus_registry::private;
+use nydus_host::private;
 
 /// Timeout for each check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);

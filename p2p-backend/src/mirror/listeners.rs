@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use nydus_registry::listener::{AllowedHosts, HttpServer, Share};
+use nydus_control::listener::{AllowedHosts, HttpServer, Share};
 
 use crate::settings::Settings;
 

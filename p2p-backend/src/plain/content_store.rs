@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nydus_control::offload::Request;
+use nydus_control::socket::plain::StoredBlob;
 use nydus_rafs::Digest;
-use nydus_registry::control::plain::StoredBlob;
-use nydus_registry::offload::Request;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 
@@ -86,7 +86,7 @@ impl ContentStore {
         let mut left = blob.size;
         for (piece, sum) in (0..).zip(sums).take_while(|_| !self.tasks.is_stopping()) {
             let bytes = blob.daemon.ask(&Request::Read { blob: digest.to_string(), piece, sum: *sum })?;
-            if bytes.len() as u64 != left.min(nydus_registry::offload::PIECE) || blake3::hash(&bytes) != *sum {
+            if bytes.len() as u64 != left.min(nydus_control::offload::PIECE) || blake3::hash(&bytes) != *sum {
                 break;
             }
             left -= bytes.len() as u64;

@@ -11,8 +11,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::request::Parts;
+use nydus_control::socket::plain::{Claim, Layers, MAX_INDEX};
 use nydus_rafs::Digest;
-use nydus_registry::control::plain::{Claim, Layers, MAX_INDEX};
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Object, Peer};
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_registry::space::Size;
+use nydus_host::space::Size;
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::wire::MAX_ORIGIN;

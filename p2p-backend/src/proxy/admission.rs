@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::StatusCode;
-use nydus_registry::offload::Name;
+use nydus_control::offload::Name;
+use nydus_host::sync::lock;
 use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
-use super::lock;
 use super::outage::{ANONYMOUS_TOKEN, Outages};
 use super::public::PublicRecords;
 use crate::cache::store::Store;

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use http::header::ACCEPT;
 use http::{HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
+use nydus_host::text;
 use nydus_registry::registry::{Access, Call, Client};
-use nydus_registry::text;
 use nydus_scheduler::AuthKeys;
 
 use super::ANY_MANIFEST;
-use crate::cache::lock;
 use crate::services::Services;
 use crate::upstream::Upstreams;
 

@@ -9,6 +9,7 @@ use axum::response::Response;
 use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::registry::head::{is_page, length};
 use nydus_scheduler::port::{Caller, Upstream};
@@ -22,7 +23,7 @@ use super::outage::{ANONYMOUS_TOKEN, Outages, is_bearer};
 use super::public::{MEDIA_TYPE, PublicRecords};
 use super::request::{ParsedRequest, Target};
 use super::tags::{Descriptor, Resolution, TagKey, Tags, accepts};
-use super::{CONTENT_DIGEST, copy_headers, etag, lock, relayed, text};
+use super::{CONTENT_DIGEST, copy_headers, etag, relayed, text};
 use crate::origin::error::UpstreamError;
 use crate::scope::Scopes;
 use crate::services::Services;
@@ -394,7 +395,7 @@ impl Manifests {
 type Fetched = (Manifest, HeaderMap);
 
 fn is_manifest(body: &[u8]) -> bool {
-    let fields = nydus_registry::text::from_json::<HashMap<String, IgnoredAny>>(body);
+    let fields = nydus_host::text::from_json::<HashMap<String, IgnoredAny>>(body);
     fields.is_ok_and(|fields| fields.contains_key("schemaVersion"))
 }
 

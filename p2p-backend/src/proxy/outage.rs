@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
+use nydus_host::sync::lock;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::port::Caller;
 use nydus_scheduler::{Access, Authorization};
 
 use super::failure::Failure;
-use super::lock;
 use super::request::{ParsedRequest, Target};
 use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;

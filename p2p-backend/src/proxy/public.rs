@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
+use nydus_control::socket::plain::StoredImage;
 use nydus_rafs::{Algorithm, Digest};
-use nydus_registry::control::plain::StoredImage;
 use nydus_registry::registry::head::length;
 
 use super::ANY_MANIFEST;

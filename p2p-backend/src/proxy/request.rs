@@ -6,8 +6,8 @@
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use nydus_control::offload;
 use nydus_rafs::Digest;
-use nydus_registry::offload;
 use nydus_registry::registry::MARK;
 use nydus_registry::registry::head::PRIORITY;
 use nydus_scheduler::Object;

@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use http::HeaderMap;
 use hyper_util::rt::TokioIo;
-use nydus_registry::listener::Connection;
+use nydus_control::listener::Connection;
 use url::Url;
 
 use super::failure::Failure;

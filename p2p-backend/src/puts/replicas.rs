@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _};
+use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
-use crate::cache::lock;
 use crate::cluster::{DocumentRequest, PeerRoute};
 use crate::collections::address::Address;
 use crate::collections::ledger::{Ledger, Record, Replica};

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
 
+use nydus_host::input;
+use nydus_host::space::Size;
 use nydus_registry::http::authority;
-use nydus_registry::input;
-use nydus_registry::space::Size;
 use serde_json::Value;
 use toml::Table;
 use url::Url;

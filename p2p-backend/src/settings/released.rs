@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_host::input;
+use nydus_host::text::{from_toml, report, without_userinfo};
 use nydus_registry::credentials::Credential;
 use nydus_registry::http::Reach;
-use nydus_registry::input;
 use nydus_registry::registry::RegistryError;
-use nydus_registry::text::{from_toml, report, without_userinfo};
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
@@ -429,8 +429,8 @@ pub enum PrepareError {
 
 #[cfg(test)]
 mod tests {
+    use nydus_host::space::Limits;
     use nydus_registry::registry::WHOLE_BLOB;
-    use nydus_registry::space::Limits;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_host::text::without_userinfo;
 use nydus_registry::http::Reach;
-use nydus_registry::text::without_userinfo;
 use serde::Deserialize;
 use url::Url;
 

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
-use nydus_registry::{input, private};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::document::seconds_since_1970;
 use crate::cache::hash::WholeHash;
-use crate::cache::lock;
 use crate::transfer::verification::{Rejection, Verifier};
 
 /// Seconds for which a client may come back.

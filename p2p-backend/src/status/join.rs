@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use nydus_registry::control::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
+use nydus_control::socket::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
 
 use super::summary::Summary;
 use crate::names::{Key, MIN_SIZE, Name, Rank};

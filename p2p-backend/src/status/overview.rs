@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nydus_registry::control::CachedBlob;
+use nydus_control::socket::CachedBlob;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
 use crate::cache::store::{Inspector, Store};

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use nydus_registry::control::status::Traffic;
+use nydus_control::socket::status::Traffic;
 use serde::{Deserialize, Serialize};
 
 use super::RECENT;

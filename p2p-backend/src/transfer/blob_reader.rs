@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nydus_registry::uncached;
+use nydus_host::uncached;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Urgency;

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::MAX_READ_PIECES;
 use nydus_scheduler::grid::PIECE;
@@ -13,7 +14,6 @@ use tokio::sync::Semaphore;
 use super::Driver;
 use super::context::FetchContext;
 use crate::cache::inflight::{End, Step};
-use crate::cache::lock;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_registry::overview::Delivery;
-use nydus_registry::{input, private};
 
 use super::Driver;
 use crate::cluster::Audience;

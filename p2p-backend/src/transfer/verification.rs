@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nydus_control::socket::Verified;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
-use nydus_registry::control::Verified;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Event, Object};
@@ -17,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use super::Driver;
 use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
+use crate::cache::narrow;
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::{Inspector, Pin};
-use crate::cache::{lock, narrow};
 
 /// How long a new caller waits for the check of a refuted blob; less than any client waits for headers.
 const MAX_WAIT: Duration = Duration::from_secs(3);

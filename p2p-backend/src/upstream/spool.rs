@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderValue;
-use nydus_registry::private;
+use nydus_host::private;
+use nydus_host::sync::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::lock;
 use crate::cache::store::{Allocation, Store};
 use crate::origin::error::UpstreamError;
 
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     fn open(dir: &std::path::Path) -> Spools {
-        Spools::new(Some(Store::open(dir, nydus_registry::space::Limits::NONE, Arc::default()).unwrap()))
+        Spools::new(Some(Store::open(dir, nydus_host::space::Limits::NONE, Arc::default()).unwrap()))
     }
 
     #[tokio::test(start_paused = true)]

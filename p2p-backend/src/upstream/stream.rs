@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http::HeaderValue;
+use nydus_host::sync::lock;
 use nydus_registry::http::Body;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Call;
 use super::link::Received;
-use crate::cache::lock;
 
 /// How long a response waits for its next range.
 const IDLE: Duration = Duration::from_secs(5);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
-use nydus_registry::space::Limits;
+use nydus_host::space::Limits;
 use serde::Serialize;
 
 use super::system_api::Sources;

@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_host::text;
 use nydus_registry::http::{Proxy, Timeouts};
 use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, Scheme};
-use nydus_registry::text;
 
 use super::images;
 use super::system_api::Sources;

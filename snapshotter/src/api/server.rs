@@ -1,14 +1,12 @@
 //! Creates the listening sockets.
 
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use nydus_registry::listener::{AllowedHosts, HttpServer, Share};
+use nydus_control::listener::{AllowedHosts, HttpServer, Share};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
@@ -68,7 +66,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let listener = nydus_registry::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
+    let listener = nydus_host::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
     // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
     if owner != SocketOwner::default() {

@@ -130,7 +130,7 @@ struct UpgradeRequest {
 
 /// Responds with an empty body once all daemons are replaced.
 async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
-    let request: UpgradeRequest = match nydus_registry::text::from_json(&body) {
+    let request: UpgradeRequest = match nydus_host::text::from_json(&body) {
         Ok(request) => request,
         Err(error) => {
             return error_response(

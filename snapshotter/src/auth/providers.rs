@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nydus_registry::{input, text};
+use nydus_host::{input, text};
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;

@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     match run(std::env::args_os().skip(1)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("nydus-overlayfs: {}", nydus_registry::text::report(&*error));
+            eprintln!("nydus-overlayfs: {}", nydus_host::text::report(&*error));
             ExitCode::FAILURE
         }
     }

@@ -4,8 +4,8 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nydus_host::input;
 use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
-use nydus_registry::input;
 
 /// The usual path of a bootstrap in its layer.
 pub const PATH: &str = "image/image.boot";

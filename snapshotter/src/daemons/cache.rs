@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::Method;
-use nydus_registry::space::Limits;
+use nydus_host::space::Limits;
 use nydusd::api::cache::{CacheChange, CacheReport};
 use nydusd::api::client::{Client, ClientError};
 

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
-use nydus_registry::private;
+use nydus_host::private;
 use nydusd::api::client::ClientError;
 use nydusd::api::erofs::{ErofsRequest, ErofsState};
 use nydusd::fuse::owners::Owners;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nydus_registry::private;
+use nydus_host::private;
 use nydusd::api::types::DaemonState;
 use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
@@ -167,7 +167,7 @@ fn private_directory(path: &Path) -> Result<(), ServeError> {
 fn last_line(log: &Path) -> String {
     const TAIL: u64 = 2048;
     let mut end = Vec::new();
-    let read = nydus_registry::input::open(log).and_then(|(mut file, size)| {
+    let read = nydus_host::input::open(log).and_then(|(mut file, size)| {
         file.seek(SeekFrom::Start(size.saturating_sub(TAIL)))?;
         file.take(TAIL).read_to_end(&mut end)
     });

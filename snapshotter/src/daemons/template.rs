@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_registry::BackendKind;
-use nydus_registry::Credential;
-use nydus_registry::input;
+use nydus_host::input;
 use nydus_registry::registry::{Reference, host_of};
+use nydus_registry::{BackendKind, Credential};
 use nydusd::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};
 
@@ -286,7 +285,7 @@ mod tests {
     fn cache_limits_reach_both_dialects() {
         let keys = json!({"quota": "1GiB", "keep_free": "10%", "min_free": "5%"});
         let local = json!({"dir": "/blobs"});
-        let limits = nydus_registry::space::Limits::new(Some(1 << 30), "10%".parse().ok(), "5%".parse().ok()).ok();
+        let limits = nydus_host::space::Limits::new(Some(1 << 30), "10%".parse().ok(), "5%".parse().ok()).ok();
         for document in [
             json!({"device": {"backend": {"type": "registry", "config": {}}, "cache": {"type": "blobcache", "config": keys}}}),
             json!({"version": 2, "rafs": {}, "backend": {"type": "registry", "registry": {}}, "cache": {"type": "filecache", "filecache": keys}}),

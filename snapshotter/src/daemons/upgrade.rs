@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use nydus_registry::input;
+use nydus_host::input;
 use nydusd::api::types::BuildInfo;
 use nydusd::failover::{self, HolderClient};
 

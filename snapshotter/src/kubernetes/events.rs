@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, PostParams};
-use nydus_registry::text;
+use nydus_host::text;
 
 use crate::daemons::Daemons;
 use crate::daemons::failures::FailedReads;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, WatchEvent, WatchParams};
+use nydus_host::text;
+use nydus_registry::Credential;
 use nydus_registry::registry::Reference;
-use nydus_registry::{Credential, text};
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use nydus_registry::private;
+use nydus_host::private;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 use super::storage::Storage;

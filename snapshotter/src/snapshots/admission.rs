@@ -18,8 +18,8 @@ mod repository;
 
 use std::collections::BTreeSet;
 
+use nydus_host::text;
 use nydus_registry::registry::Reference;
-use nydus_registry::text;
 
 use super::plain::{self, Detected, Verdict};
 use super::{Inner, Result, Snapshots};

@@ -1,14 +1,13 @@
 //! The directories of snapshots, which are created before a record is committed and removed after it is deleted.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nydus_registry::private::{self, is_full};
+use nydus_host::private::{self, is_full};
 use nydusd::fuse::owners::Owners;
 
 use super::{Inner, Owner, Result};

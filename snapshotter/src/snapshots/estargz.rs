@@ -8,12 +8,11 @@
 //! A TOC must match the digest in the layer's manifest annotation, and has the digests of all chunks. A layer that cannot be indexed is
 //! unpacked as usual, with one log line for the reason.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
@@ -93,7 +92,7 @@ impl TempBootstrap {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let directory = scratch.join(name);
-        nydus_registry::private::create_dir(&directory)
+        nydus_host::private::create_dir(&directory)
             .map_err(|source| IndexError::Io { path: directory.clone(), source })?;
         Ok(Self { directory })
     }

@@ -7,7 +7,7 @@ use std::io::Read as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_registry::input;
+use nydus_host::input;
 use nydusd::config::Template;
 use serde_json::json;
 

@@ -52,9 +52,7 @@ impl Inner {
     pub(super) fn mark_lower(&self, id: u64, lower: Option<&Lower>) -> Result<()> {
         let mark = self.layout.erofs_mark(id);
         match lower.map(|lower| (lower.directory.starts_with(self.layout.erofs()), mark.exists())) {
-            Some((true, false)) => {
-                nydus_registry::private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
-            }
+            Some((true, false)) => nydus_host::private::write(&mark, "").map_err(SnapshotError::io("creating", &mark)),
             Some((false, true)) => fs::remove_file(&mark).map_err(SnapshotError::io("removing", &mark)),
             _ => Ok(()),
         }

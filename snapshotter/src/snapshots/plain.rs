@@ -27,13 +27,15 @@ pub(crate) mod sharing;
 mod stack;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use futures::future::try_join_all;
+use nydus_host::sync::lock;
+use nydus_host::text;
 use nydus_rafs::BlobId;
-use nydus_registry::{Route, RouteOptions, SourceError, text};
+use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::estargz::Indexer;
 use crate::daemons::{Daemons, template};
@@ -88,10 +90,6 @@ struct Pull {
 /// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about another.
 type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(work).await?

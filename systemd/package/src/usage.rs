@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 
-use nydus_registry::text;
+use nydus_host::text;
 
 /// Prints `error` as clap does, with unsafe characters escaped.
 ///

@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use nydus_host::input;
+use nydus_host::text::from_json;
+use nydus_registry::Backend;
 use nydus_registry::store::Bucket;
-use nydus_registry::text::from_json;
-use nydus_registry::{Backend, input};
 use serde_json::{Value, json};
 
 /// A storage backend that flags describe.

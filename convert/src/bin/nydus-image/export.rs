@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::image::{self, export};
-use nydus_registry::text::from_json;
-use nydus_registry::{Backend, input};
+use nydus_host::input;
+use nydus_host::text::from_json;
+use nydus_registry::Backend;
 use serde_json::{Value, json};
 
 use crate::backend::backend_of;

@@ -21,7 +21,7 @@ use nydus_convert::image::merge::Incompatible;
 use nydus_convert::image::report::Report;
 use nydus_convert::image::{self, check, report, unpack};
 use nydus_convert::prefetch::patterns;
-use nydus_registry::text::{self, OneLine};
+use nydus_host::text::{self, OneLine};
 
 /// Build, merge and check RAFS images
 #[derive(Debug, Parser)]

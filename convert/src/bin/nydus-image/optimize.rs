@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::image::{self, optimize};
 use nydus_convert::prefetch::file_list::PrefetchFile;
-use nydus_registry::input;
+use nydus_host::input;
 
 use crate::backend::BlobSource;
 use crate::log_report;

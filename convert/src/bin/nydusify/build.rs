@@ -9,9 +9,9 @@ use nydus_convert::image::compact::Limits;
 use nydus_convert::nydusify::build::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::pack::Recipe;
+use nydus_host::{input, text};
 use nydus_rafs::Version;
 use nydus_registry::store::Bucket;
-use nydus_registry::{input, text};
 use serde_json::{Map, Value};
 
 use crate::flags::{Backend, Compression};

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nydus_convert::nydusify::layout::Layout;
 use nydus_convert::nydusify::location::{Location, LocationError};
+use nydus_host::private;
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
 use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
-use nydus_registry::private;
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
 /// Connection pools shared by all endpoints.

@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use nydus_convert::nydusify::fetch::PlatformFilter;
 use nydus_convert::oci::Platform;
+use nydus_host::input;
 use nydus_rafs::Compressor;
-use nydus_registry::input;
 use nydus_registry::store::Bucket;
 
 /// TLS verification of the source and target registries.

@@ -21,8 +21,8 @@ use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::ErrorKind;
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_host::text::{self, OneLine};
 use nydus_registry::go_flags::{self, Takes, Word};
-use nydus_registry::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Convert container images to the Nydus (RAFS) format.

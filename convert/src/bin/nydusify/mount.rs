@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::nydusify::mount::{self, Request};
-use nydus_registry::private;
+use nydus_host::private;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};

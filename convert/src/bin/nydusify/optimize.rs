@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::nydusify::optimize::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
-use nydus_registry::input;
+use nydus_host::input;
 use nydus_registry::registry::Reference;
 
 use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};

@@ -8,10 +8,10 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_host::text;
 use nydus_rafs::estargz::TOC_NAME;
 use nydus_rafs::tree::{ChunkRef, Name};
 use nydus_rafs::{Algorithm, Bootstrap, ChunkIndex, ChunkTable, Digest, Ino, Node, NodeId, NodeKind, Tree};
-use nydus_registry::text;
 
 use crate::hashing::Hashing;
 use crate::layer::stream::LayerCompression;

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use nydus_host::input;
 use nydus_rafs::blob::table::Point;
 use nydus_rafs::blob::write::Reference;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
-use nydus_registry::input;
 use serde::{Deserialize, Serialize};
 
 use crate::layer::reference::{self, PAGE, Step};

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
-use nydus_registry::space::Size;
+use nydus_host::space::Size;
 use serde_json::Value;
 
 use crate::mirror::{self, Login, Mirror};

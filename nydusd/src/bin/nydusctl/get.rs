@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_control::socket::collections::{File, Listing, Named, Status, check_paths, check_title};
+use nydus_host::space::Size;
 use nydus_rafs::{Digest, Sha256};
-use nydus_registry::control::collections::{File, Listing, Named, Status, check_paths, check_title};
-use nydus_registry::space::Size;
 use serde_json::json;
 
 use crate::cache::terminal::{self, count, escape};
@@ -210,8 +210,7 @@ fn sha256(path: &Path) -> anyhow::Result<Digest> {
 
 /// Returns the sha256 of a file. `read` gets the length of each part.
 pub(super) fn hash(path: &Path, mut read: impl FnMut(u64)) -> std::io::Result<Digest> {
-    let (mut file, mut hash, mut buffer) =
-        (nydus_registry::input::open(path)?.0, Sha256::default(), vec![0; 256 << 10]);
+    let (mut file, mut hash, mut buffer) = (nydus_host::input::open(path)?.0, Sha256::default(), vec![0; 256 << 10]);
     while let length @ 1.. = file.read(&mut buffer)? {
         hash.update(&buffer[..length]);
         read(length as u64);

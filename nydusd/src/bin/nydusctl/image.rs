@@ -1,7 +1,7 @@
 //! `nydusctl image`: makes the image of a model, an artifact or a put, and prints the name that pins it.
 
 use clap::Args;
-use nydus_registry::control::collections::{Image, Named};
+use nydus_control::socket::collections::{Image, Named};
 use serde_json::json;
 
 use crate::cache::terminal;

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use anyhow::bail;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use nydus_registry::text;
+use nydus_host::text;
 use nydusd::api::Client;
 use nydusd::build;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use nydus_registry::input;
+use nydus_host::input;
 use nydusd::api::{Client, MountRequest};
 use serde_json::json;
 

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use anyhow::bail;
 use clap::Args;
-use nydus_registry::control::collections::Line;
-use nydus_registry::control::preheat::{NodeReport, Preheat, Report, State};
-use nydus_registry::space::Size;
+use nydus_control::socket::collections::Line;
+use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
+use nydus_host::space::Size;
 
 use crate::cache::{places, terminal};
 use crate::mirror::{self, Failure, Login, Place};

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use nydus_registry::space::Size;
+use nydus_host::space::Size;
 
 /// On a terminal, and in a log.
 pub(super) const INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));

@@ -15,8 +15,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use hyper::{Request, StatusCode};
-use nydus_registry::control::collections::{File, Item, MAX_FILES, Put, Upload};
-use nydus_registry::input;
+use nydus_control::socket::collections::{File, Item, MAX_FILES, Put, Upload};
+use nydus_host::input;
 use serde_json::json;
 
 use crate::cache::terminal;

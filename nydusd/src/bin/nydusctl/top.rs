@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use nydus_registry::control::status::{Cluster, Node, NodeState, Traffic};
-use nydus_registry::space::Size;
+use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
+use nydus_host::space::Size;
 use serde_json::json;
 
 use crate::cache::places::{Flags, Places};

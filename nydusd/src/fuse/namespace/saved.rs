@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::sync::{Arc, PoisonError};
 
-use nydus_registry::space::Limits;
+use nydus_host::space::Limits;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 

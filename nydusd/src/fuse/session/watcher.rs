@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
+
+use super::Shared;
 use super::worker::Job;
-use super::{Shared, lock};
 use crate::fuse::errno::{FAILED, INTERRUPTED};
 use crate::fuse::signals::{is_dying, sleeps_dying};
 use crate::fuse::slot::Slot;

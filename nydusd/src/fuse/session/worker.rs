@@ -17,8 +17,9 @@ use fuse_backend_rs::transport::{FuseBuf, FuseDevWriter, Reader, Writer};
 use nix::errno::Errno;
 use nix::sys::uio::writev;
 use nix::unistd::read;
+use nydus_host::sync::lock;
 
-use super::{Shared, lock};
+use super::Shared;
 use crate::fuse::NodeId;
 use crate::fuse::errno::{AGAIN, FAILED, READ_ONLY};
 use crate::fuse::filesystem::Filesystem;

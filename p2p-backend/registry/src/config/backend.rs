@@ -2,10 +2,12 @@
 
 use std::fmt;
 
+use nydus_control::offload::LocalMirrors;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{BackendKind, Config, ConfigError, LocalFs, Mirror, Proxy, Registry, read, unknown_keys};
+use crate::http::is_loopback;
 
 /// A blob backend and its settings.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -156,5 +158,13 @@ impl fmt::Debug for Store {
             .field("proxy", &self.proxy)
             .field("mirrors", &self.mirrors)
             .finish_non_exhaustive()
+    }
+}
+
+impl LocalMirrors for Backend {
+    fn set_header(&mut self, name: &str, value: &str) -> bool {
+        let Self::Registry(registry) = self else { return false };
+        let local = registry.mirrors.iter_mut().filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
+        local.map(|mirror| mirror.headers.insert(name.to_owned(), value.to_owned())).count() > 0
     }
 }

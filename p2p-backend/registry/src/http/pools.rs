@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use nydus_host::input;
+
 use super::{Http, HttpError, HttpOptions, Inner};
-use crate::input;
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]

@@ -16,12 +16,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT_ENCODING, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
 
 use super::head::{self, BodyError, BodyPlan};
 use super::redirect::is_redirect;
-use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, Traffic, lock, name};
+use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, Traffic, name};
 use crate::http::{Body, loggable};
 
 /// Called whenever bytes of a response arrive, with all bytes so far.

@@ -11,11 +11,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, WARNING, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
 use super::token::{MARK, TokenKey};
-use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, lock, secret};
+use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, secret};
 use crate::http::loggable;
 
 /// Bytes of an error response's body that are kept for the message.

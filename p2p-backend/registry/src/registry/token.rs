@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use reqwest::{Request, Response, Url};
 use ring::hmac;
 use tokio::time::Instant;
 
 use super::head::retry_after;
-use super::{Refusal, RegistryError, Traffic, lock, secret};
+use super::{Refusal, RegistryError, Traffic, secret};
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 
@@ -306,7 +307,7 @@ fn form(key: &TokenKey, credential: &Credential) -> String {
 }
 
 fn parse(body: &[u8], now: Instant) -> Option<Token> {
-    let answer: serde_json::Value = crate::text::from_json(body).ok()?;
+    let answer: serde_json::Value = nydus_host::text::from_json(body).ok()?;
     let text = ["token", "access_token"]
         .into_iter()
         .filter_map(|name| answer.get(name)?.as_str())

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
 use futures::stream::FuturesUnordered;
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +22,6 @@ use tokio::time::{Instant, timeout_at};
 use super::source::{SourceRequest, SourceResponse};
 use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
 use crate::config::Config;
-use crate::registry::lock;
 
 /// The next location is tried after this long without a byte, or after a quarter of the deadline if that is shorter.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);

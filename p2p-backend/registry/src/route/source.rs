@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use reqwest::{Request, Url};
 use tokio::sync::Notify;
@@ -18,7 +19,7 @@ use super::{Avoid, Priority, Urgency};
 use crate::error::Failure;
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
-use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
+use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError};
 use crate::store;
 
 /// The pause after a 429 without `Retry-After`.

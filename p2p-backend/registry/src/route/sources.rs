@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderValue;
+use nydus_host::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -15,7 +16,7 @@ use super::{Avoid, RouteOptions, SourceError};
 use crate::config::{Backend, BackendKind, Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::http::{Proxy, is_loopback};
-use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, lock};
+use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers};
 use crate::store::Objects;
 
 /// The registry is probed as often as mirrors are by default.

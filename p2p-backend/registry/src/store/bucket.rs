@@ -11,11 +11,11 @@ use std::{fmt, io};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use http::StatusCode;
+use nydus_host::{input, text};
 
 use super::{Objects, is_denial, refusal};
 use crate::config::Backend;
 use crate::registry::{Client, ClientOptions, RegistryError};
-use crate::{input, text};
 
 /// The default of `retry_limit`; the waits add up to 43 s, which outlasts the restart of a server.
 const RETRIES: u64 = 9;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Method};
+use nydus_host::input;
 use reqwest::{Request, Url};
 
 use super::{AccessKey, elements, refusal};
 use crate::config::parse_url;
 use crate::http::{HttpError, HttpOptions, Pools, Proxy, Timeouts, is_loopback, loggable};
-use crate::input;
 use crate::registry::{Refusal, RegistryError};
 
 const INSTANCE: &str = "http://169.254.169.254";

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use nydus_host::sync::lock;
 use tokio::sync::OwnedMutexGuard;
 
 use super::AccessKey;
 use super::chain::Chain;
-use crate::registry::{RegistryError, lock};
+use crate::registry::RegistryError;
 
 /// A key without an expiry, or the absence of one, is looked up again after this long.
 const RECHECK: Duration = Duration::from_secs(5 * 60);

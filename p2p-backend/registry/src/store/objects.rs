@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use http::header::LOCATION;
 use http::{HeaderMap, StatusCode};
+use nydus_host::sync::lock;
+use nydus_host::text::without_userinfo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Request, Response, Url};
 
@@ -14,8 +16,7 @@ use super::keys::Keys;
 use super::{AccessKey, Service, refusal};
 use crate::config::{Backend, Store, parse_url};
 use crate::http::loggable;
-use crate::registry::{Call, Client, RegistryError, lock};
-use crate::text::without_userinfo;
+use crate::registry::{Call, Client, RegistryError};
 
 /// All but the unreserved characters of RFC 3986 and the slash.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');

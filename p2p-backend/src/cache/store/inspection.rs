@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use nydus_control::socket::{Cache, CachedBlob, Pruned, VerifiedBlob};
+use nydus_host::space::Budget;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
-use nydus_registry::control::{Cache, CachedBlob, Pruned, VerifiedBlob};
-use nydus_registry::space::Budget;
 
 use super::Store;
 use crate::cache::index::Summary;
-use crate::cache::lock;
 
 fn describe(Summary { size, allocated, last_read }: Summary, cached: u64) -> CachedBlob {
     CachedBlob { size, cached, used: allocated, last_read: (last_read > 0).then_some(last_read / 1_000_000) }

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use nydus_host::private;
 use nydus_rafs::Digest;
-use nydus_registry::private;
 
 use super::Store;
 use crate::cache::blob::Blob;

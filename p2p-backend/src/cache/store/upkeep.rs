@@ -3,11 +3,12 @@
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::{Store, StoreError};
+use crate::cache::buffers;
 use crate::cache::files::Stamp;
-use crate::cache::{buffers, lock};
 
 /// How long after its last read a blob's files are closed, and after which it may fall asleep.
 const IDLE: Stamp = 3_000_000;

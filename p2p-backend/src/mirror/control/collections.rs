@@ -1,4 +1,4 @@
-//! The control socket's routes for collections; see [`nydus_registry::control::collections`].
+//! The control socket's routes for collections; see [`nydus_control::socket::collections`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
-use nydus_registry::control::collections::{Line, Named, Pin};
+use nydus_control::socket::collections::{Line, Named, Pin};
+use nydus_host::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cache::lock;
 use crate::collections::{Caller, Error, Progress};
 use crate::mirror::features::Features;
 use crate::origin::Listener;
@@ -65,7 +65,7 @@ impl IntoResponse for Error {
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     // The text of an error may repeat a value, which may be a signed URL.
     serde_json::from_slice(body).map_err(|error| {
-        Error::Invalid(format!("malformed request: {}", nydus_registry::text::without_value(&error.to_string())))
+        Error::Invalid(format!("malformed request: {}", nydus_host::text::without_value(&error.to_string())))
     })
 }
 

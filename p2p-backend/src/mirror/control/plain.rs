@@ -1,4 +1,4 @@
-//! The control socket's routes for plain images; see [`nydus_registry::control::plain`].
+//! The control socket's routes for plain images; see [`nydus_control::socket::plain`].
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use nydus_registry::control::plain::Claim;
+use nydus_control::socket::plain::Claim;
 
 use super::collections::{Own, Reply, parse};
 use crate::collections::Error;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nydus_registry::control::collections::MAX_FILES;
+use nydus_control::socket::collections::MAX_FILES;
 
 use super::api::{about_tree, revision_of};
 use super::{ask, tree};

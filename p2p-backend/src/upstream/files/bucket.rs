@@ -1,7 +1,7 @@
 //! Finds the source of an S3 bucket, and lists its keys.
 
 use http::Method;
-use nydus_registry::control::collections::MAX_FILES;
+use nydus_control::socket::collections::MAX_FILES;
 use nydus_registry::store::elements;
 
 use crate::origin::Credential;

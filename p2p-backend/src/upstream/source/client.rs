@@ -7,7 +7,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use nydus_registry::input;
+use nydus_host::input;
 use nydus_registry::registry::head::{content_range, length};
 use nydus_registry::registry::{Client, is_redirect};
 use prometheus_client::metrics::counter::Counter;

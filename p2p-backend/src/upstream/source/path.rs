@@ -1,6 +1,6 @@
 //! Paths below a source, in one spelling: all nodes then name a file alike, and no path leads out of the source.
 
-use nydus_registry::control::collections::is_unambiguous;
+use nydus_control::socket::collections::is_unambiguous;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use url::Url;
 

@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use nydus_registry::text;
+use nydus_host::text;
 
 use crate::kubelet::Kubelet;
 use crate::{Node, retire};

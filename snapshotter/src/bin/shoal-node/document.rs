@@ -1,7 +1,7 @@
 //! Edits a TOML file, and keeps the bytes of every line that the edit does not concern.
 
 use anyhow::{Context, Result, bail};
-use nydus_registry::text;
+use nydus_host::text;
 use similar::{Algorithm, DiffTag, capture_diff_slices};
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
 

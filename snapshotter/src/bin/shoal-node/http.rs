@@ -36,7 +36,7 @@ async fn get<S: AsyncRead + AsyncWrite + Unpin>(
         let (mut stream, mut response) = (connect.await?, String::new());
         // With HTTP/1.0 the body is not chunked, and ends with the connection.
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
-        stream.take(nydus_registry::input::MAX_LIST).read_to_string(&mut response).await?;
+        stream.take(nydus_host::input::MAX_LIST).read_to_string(&mut response).await?;
         anyhow::Ok(response)
     };
     let response = tokio::time::timeout(TIMEOUT, exchange).await.context("no answer")??;

@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use nydus_registry::{input, private, text};
+use nydus_host::{input, private, text};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use nydus_registry::text;
+use nydus_host::text;
 use serde_json::Value;
 
 use crate::document::line_end;

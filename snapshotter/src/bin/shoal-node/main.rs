@@ -33,7 +33,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use nydus_registry::text;
+use nydus_host::text;
 use nydus_snapshotter::config::{Config, Settings};
 
 /// Sets a node up for Shoal, checks it, and returns it to overlayfs.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use nydus_registry::text;
+use nydus_host::text;
 use nydus_snapshotter::config::Config;
 use tonic::Code;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use nydus_registry::input;
+use nydus_host::input;
 
 /// containerd recovers every container before it answers, which takes minutes on a full node.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use nydus_registry::private;
+use nydus_host::private;
 use nydus_registry::registry::Reference;
 
 use super::Unproved;

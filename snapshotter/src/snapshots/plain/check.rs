@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nydus_registry::{Route, Urgency, input, private, text};
+use nydus_host::{input, private, text};
+use nydus_registry::{Route, Urgency};
 use serde::{Deserialize, Serialize};
 
 use super::manifest::hex;

@@ -9,12 +9,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, ensure};
-use nydus_registry::control::plain::MAX_INDEX;
-use nydus_registry::{input, text};
+use nydus_control::socket::plain::MAX_INDEX;
+use nydus_host::sync::lock;
+use nydus_host::{input, text};
 use tokio::sync::mpsc;
 
 use super::builder::{Built, Input};
-use super::{PlainImages, blocking, lock};
+use super::{PlainImages, blocking};
 use crate::labels::{self, Content};
 use crate::meta::Record;
 use crate::snapshots::estargz::TempBootstrap;

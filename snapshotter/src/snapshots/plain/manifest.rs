@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_host::input;
 use nydus_rafs::Algorithm;
-use nydus_registry::input;
 use nydus_registry::registry::MAX_MANIFEST;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,4 @@
-//! A client of the control socket of the node's mirror; see [`nydus_registry::control::plain`].
+//! A client of the control socket of the node's mirror; see [`nydus_control::socket::plain`].
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::http::Method;
+use nydus_control::socket::SOCKET;
+use nydus_control::socket::plain::{Claim, Layers, StoredBlob, StoredImage};
 use nydus_rafs::{Algorithm, Sha256};
-use nydus_registry::control::SOCKET;
-use nydus_registry::control::plain::{Claim, Layers, StoredBlob, StoredImage};
 use nydusd::api::client::{Client, ClientError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -8,12 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use nydus_registry::control::plain::Claim;
-use nydus_registry::{Urgency, private, text};
+use nydus_control::socket::plain::Claim;
+use nydus_host::sync::lock;
+use nydus_host::{private, text};
+use nydus_registry::Urgency;
 
 use super::builder::Input;
 use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
-use super::{PlainImages, blocking, lock};
+use super::{PlainImages, blocking};
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};

@@ -1,6 +1,6 @@
 //! Hands the images of containerd's content store to the mirror, which may not read that directory.
 //!
-//! The mirror gets names and sums, and reads the bytes from this process ([`nydus_registry::offload`]). Only what was pulled is shared,
+//! The mirror gets names and sums, and reads the bytes from this process ([`nydus_control::offload`]). Only what was pulled is shared,
 //! and of that what containerd's labels keep from its garbage collection.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use nydus_control::offload::{Listing, Name, PIECE, Request};
+use nydus_control::socket::plain::{StoredBlob, StoredImage};
+use nydus_host::{input, text, uncached};
 use nydus_rafs::{Algorithm, Digest};
-use nydus_registry::control::plain::{StoredBlob, StoredImage};
-use nydus_registry::offload::{Listing, Name, PIECE, Request};
 use nydus_registry::registry::{MAX_MANIFEST, Reference};
-use nydus_registry::{input, text, uncached};
 use tokio::sync::watch;
 
 use super::mirror::Mirror;

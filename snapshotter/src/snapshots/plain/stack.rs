@@ -16,12 +16,14 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use nydus_registry::control::plain::Claim;
-use nydus_registry::{Urgency, input, private};
+use nydus_control::socket::plain::Claim;
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
+use nydus_registry::Urgency;
 use serde::{Deserialize, Serialize};
 
 use super::builder::Input;
-use super::{PlainImages, blocking, lock};
+use super::{PlainImages, blocking};
 use crate::daemons::bootstrap;
 use crate::labels;
 use crate::layout::Layout;

@@ -1,8 +1,8 @@
 //! `nydusctl cache pin`, `unpin` and `rm`.
 
 use anyhow::{Context as _, bail};
-use nydus_registry::control::collections::{Item, Named, Pin, Released};
-use nydus_registry::space::Size;
+use nydus_control::socket::collections::{Item, Named, Pin, Released};
+use nydus_host::space::Size;
 use serde_json::json;
 
 use super::prune::{self, Goal};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
-use nydus_registry::control::collections::Item;
-use nydus_registry::space::{Limits, Size};
+use nydus_control::socket::collections::Item;
+use nydus_host::space::{Limits, Size};
 use serde::Serialize;
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use nydus_registry::{input, text};
+use nydus_host::{input, text};
 use nydusd::config::Template;
 use serde_json::Value;
 

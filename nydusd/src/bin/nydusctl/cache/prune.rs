@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nydus_registry::control;
-use nydus_registry::space::Size;
+use nydus_control::socket;
+use nydus_host::space::Size;
 use nydusd::api::Client;
 use nydusd::api::cache::{Prune, Pruned};
 use nydusd::api::client::ClientError;
@@ -188,8 +188,8 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
     if kind == Kind::Nydusd {
         return client.prune_cache(request).await;
     }
-    let request = control::Prune { blobs: request.blobs.clone(), to: request.to };
-    let control::Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
+    let request = socket::Prune { blobs: request.blobs.clone(), to: request.to };
+    let socket::Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
     Ok(Pruned { freed, kept })
 }
 

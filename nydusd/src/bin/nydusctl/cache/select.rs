@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use nydus_registry::control::collections::Item;
+use nydus_control::socket::collections::Item;
 use nydus_registry::registry::Reference;
 
 use super::survey::{Image, Survey};

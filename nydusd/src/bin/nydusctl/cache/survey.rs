@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::{Method, StatusCode};
-use nydus_registry::control;
-use nydus_registry::space::{Disk, Limits};
+use nydus_control::socket;
+use nydus_host::space::{Disk, Limits};
 use nydusd::api::Client;
 use nydusd::api::cache::{BlobReport, DirectoryReport};
 use nydusd::api::client::ClientError;
@@ -28,7 +28,7 @@ pub(crate) struct Survey {
     pub(super) caches: Vec<Cache>,
     /// The blobs that are files of each of the mirror's sources.
     pub(super) sources: BTreeMap<String, BTreeSet<String>>,
-    pub(super) items: Vec<control::collections::Item>,
+    pub(super) items: Vec<socket::collections::Item>,
     pub(super) notes: Vec<Note>,
     /// The number of programs that answered.
     pub(super) answered: usize,
@@ -346,11 +346,11 @@ impl Survey {
     }
 
     async fn ask_mirror(&mut self, dir: &Path) {
-        let (client, at) = (Client::new(dir.join(control::SOCKET)), dir.display());
+        let (client, at) = (Client::new(dir.join(socket::SOCKET)), dir.display());
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(control::Cache { path, limits, disk, used, blobs, sources, items }) => {
+            Ok(socket::Cache { path, limits, disk, used, blobs, sources, items }) => {
                 (self.sources, self.items) = (sources, items);
-                let report = |blob: control::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
+                let report = |blob: socket::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
                 let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
                 let servers = vec![Server { client: client.with_timeout(Duration::MAX), blobs: BTreeSet::new() }];
                 self.answered += 1;

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 
-use nydus_registry::text::is_unsafe;
+use nydus_host::text::is_unsafe;
 use serde_json::Value;
 
 fn replace(text: &str, escape: impl Fn(char) -> String) -> String {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use nydus_registry::control::{self, VerifiedBlob};
-use nydus_registry::space::Size;
+use nydus_control::socket::{self, VerifiedBlob};
+use nydus_host::space::Size;
 use nydusd::api::Client;
 use nydusd::api::cache::{Verification, Verify};
 use nydusd::api::client::ClientError;
@@ -89,7 +89,7 @@ async fn request(kind: Kind, client: &Client, blobs: Vec<String>) -> Result<File
     if kind == Kind::Nydusd {
         return client.verify_cache(&Verify { blobs }).await;
     }
-    let results: control::Verified = call(client, "/cache/verify", Some(json!(control::Verify { blobs }))).await?;
+    let results: socket::Verified = call(client, "/cache/verify", Some(json!(socket::Verify { blobs }))).await?;
     let convert = |(blob, VerifiedBlob { pieces, bytes, corrupt, error }): (String, _)| {
         (blob.clone(), Verification { blob, chunks: pieces, bytes, corrupt, error })
     };

@@ -7,9 +7,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use nydus_control::socket::collections::Listing;
+use nydus_host::private;
 use nydus_rafs::Algorithm;
-use nydus_registry::control::collections::Listing;
-use nydus_registry::private;
 
 pub(super) struct Staging {
     dir: PathBuf,

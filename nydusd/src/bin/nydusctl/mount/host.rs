@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
-use nydus_registry::control::collections::Image;
+use nydus_control::socket::collections::Image;
+use nydus_host::{input, private};
 use nydus_registry::registry::Reference;
-use nydus_registry::{BackendKind, Credential, input, private};
+use nydus_registry::{BackendKind, Credential};
 use nydusd::api::Client;
 use nydusd::config::Template;
 use nydusd::failover::{self, HolderClient};

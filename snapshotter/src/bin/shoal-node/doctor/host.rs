@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use nydus_registry::space::{Disk, Size};
-use nydus_registry::{input, text};
+use nydus_host::space::{Disk, Size};
+use nydus_host::{input, text};
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;

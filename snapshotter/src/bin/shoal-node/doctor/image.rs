@@ -1,9 +1,10 @@
 //! Checks whether an image loads lazily: its format, and that nydusd's configuration can read it.
 
 use anyhow::{Context as _, Result};
+use nydus_host::text;
+use nydus_registry::Credential;
 use nydus_registry::http::Tls;
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
-use nydus_registry::{Credential, text};
 use nydus_snapshotter::auth::credentials::ResolvedCredential;
 use nydus_snapshotter::auth::keychain::Keychain;
 use nydus_snapshotter::config::{Config, Settings};

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use nydus_host::text;
 use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
-use nydus_registry::text;
 use nydus_snapshotter::config::{Config, find_program};
 use nydusd::api::failures::Failure;
 use nydusd::config::Template;

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Config};
-use nydus_registry::input;
+use nydus_host::input;
 use serde_json::json;
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use nydus_registry::private;
+use nydus_host::private;
 
 /// Gives a file this content, unless it has it.
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sched::{CloneFlags, setns, unshare};
-use nydus_registry::{input, private};
+use nydus_host::{input, private};
 
 use super::files;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use nydus_registry::text;
+use nydus_host::text;
 
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, mirror, package, pulls};

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use nydus_registry::text;
+use nydus_host::text;
 use nydus_snapshotter::cli::Cli;
 use nydus_snapshotter::config::Settings;
 use nydusd::config::Template;

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use nydus_registry::{input, text};
+use nydus_host::{input, text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, Result};
-use nydus_registry::input;
+use nydus_host::input;
 use toml::{Table, Value};
 
 use super::{Selection, hosts_file};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use nydus_registry::text;
+use nydus_host::text;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 

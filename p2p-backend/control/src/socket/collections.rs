@@ -61,7 +61,8 @@ pub struct File {
 
 /// Refuses paths that could lead out of a directory, or that no directory can hold together.
 pub fn check_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
-    let (mut files, mut parents) = (BTreeSet::new(), BTreeSet::new());
+    let mut files = BTreeSet::new();
+    let mut parents = BTreeSet::new();
     for path in paths {
         let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains('\0');
         if path.len() > 4000 || !path.strip_suffix('/').unwrap_or(path).split('/').all(is_name) {

@@ -39,7 +39,8 @@ pub fn check_dir(path: &Path) {
 fn flaw(path: &Path) -> Option<&'static str> {
     let is_foreign = |found: &fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&found.uid());
     // Without a trailing slash, which would follow a link.
-    let (named, found) = (path.components().as_path().symlink_metadata().ok()?, path.metadata().ok()?);
+    let named = path.components().as_path().symlink_metadata().ok()?;
+    let found = path.metadata().ok()?;
     match () {
         () if named.is_symlink() && is_foreign(&named) => Some("is a link of another user"),
         () if is_foreign(&found) => Some("belongs to another user"),
@@ -114,7 +115,8 @@ mod tests {
     #[test]
     fn shared_directories_are_found() {
         let parent = tempfile::tempdir().unwrap();
-        let (dir, link) = (parent.path().join("dir"), parent.path().join("link"));
+        let dir = parent.path().join("dir");
+        let link = parent.path().join("link");
         create_dir(&dir).unwrap();
         std::os::unix::fs::symlink(&dir, &link).unwrap();
         for (mode, is_shared) in [(0o1777, true), (0o770, true), (0o755, false)] {

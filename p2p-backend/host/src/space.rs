@@ -3,19 +3,20 @@
 //! kubelet collects images at 15 % free and evicts pods below that, so a busy node's disk has 15 to 20 % free. The default shares make
 //! the caches give way first.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::str::FromStr;
+use std::{fmt, io};
 
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 
 /// The working minimum is the smaller of these.
-const WORKING_MINIMUM: (u64, Share) = (2 << 30, Share(200));
+const WORKING_BYTES: u64 = 2 << 30;
+const WORKING_SHARE: Share = Share(200);
 /// A disk with less available space than both of these is full.
-const FULL: (u64, Share) = (1 << 30, Share(100));
+const FULL_BYTES: u64 = 1 << 30;
+const FULL_SHARE: Share = Share(100);
 
 /// The limits of one cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +93,7 @@ impl Disk {
 
     /// Returns the bytes that a cache keeps regardless of the shares, so that starts and the cluster work on a disk that others fill.
     pub fn working_minimum(self) -> u64 {
-        WORKING_MINIMUM.0.min(WORKING_MINIMUM.1.of(self.size))
+        WORKING_BYTES.min(WORKING_SHARE.of(self.size))
     }
 
     /// Returns whether less than `share` is available.
@@ -107,7 +108,7 @@ impl Disk {
 
     /// Returns the bytes to free so that a full disk is not; 0 for another.
     pub fn shortfall(self) -> u64 {
-        FULL.0.min(FULL.1.of(self.size)).saturating_sub(self.available)
+        FULL_BYTES.min(FULL_SHARE.of(self.size)).saturating_sub(self.available)
     }
 }
 

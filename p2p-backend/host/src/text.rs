@@ -32,7 +32,8 @@ pub fn from_json<T: DeserializeOwned>(bytes: impl AsRef<[u8]>) -> Result<T, serd
     let decoded = decode(bytes);
     let bytes = decoded.as_ref().map_or(bytes, |text| text.as_bytes());
     serde_json::from_slice(bytes).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         let row = bytes.split(|&byte| byte == b'\n').nth(line.saturating_sub(1)).unwrap_or_default();
         match row.get(column.saturating_sub(1)..) {
             Some([b'#', ..] | [b'/', b'/' | b'*', ..]) if error.is_syntax() => serde_json::Error::custom(format!(

@@ -14,9 +14,8 @@ pub mod status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use nydus_host::space::{Disk, Limits};
 use serde::{Deserialize, Serialize};
-
-use crate::space::{Disk, Limits};
 
 /// The socket's name in the mirror's `data_dir`.
 pub const SOCKET: &str = "control.sock";

@@ -8,10 +8,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use nix::sys::socket::{MsgFlags, recv};
+use nydus_host::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::registry::lock;
 
 /// For the line and headers of a request.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);

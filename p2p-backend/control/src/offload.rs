@@ -14,14 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt};
+use nydus_host::input;
 use nydus_rafs::Algorithm;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
-
-use crate::config::Backend;
-use crate::http::is_loopback;
-use crate::input;
 
 /// Has the [`Name`] of the caller's socket.
 pub const HEADER: &str = "x-shoal-offload";
@@ -61,6 +58,12 @@ pub struct Listing {
     pub evicts: bool,
 }
 
+/// A configuration that may name mirrors on this machine.
+pub trait LocalMirrors {
+    /// Has a header sent to each of them; returns whether there is one.
+    fn set_header(&mut self, name: &str, value: &str) -> bool;
+}
+
 impl Name {
     /// Returns the name of the program that owns `path`.
     pub fn of(path: &Path) -> Self {
@@ -87,7 +90,8 @@ impl Name {
         let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let permit = connections.clone().acquire_owned().await;
-            let (mut stream, respond) = (listener.accept().await?.0, respond.clone());
+            let mut stream = listener.accept().await?.0;
+            let respond = respond.clone();
             let answer = async move {
                 let mut request = Vec::new();
                 (&mut stream).take(MAX_REQUEST).read_to_end(&mut request).await?;
@@ -110,10 +114,8 @@ impl Name {
     }
 
     /// Has it sent to the mirrors of `backend` that are on this machine; returns whether there is one.
-    pub fn announce(self, backend: &mut Backend) -> bool {
-        let Backend::Registry(registry) = backend else { return false };
-        let local = registry.mirrors.iter_mut().filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
-        local.map(|mirror| mirror.headers.insert(HEADER.to_owned(), self.0.to_string())).count() > 0
+    pub fn announce(self, backend: &mut impl LocalMirrors) -> bool {
+        backend.set_header(HEADER, &self.0.to_string())
     }
 
     /// Returns the response to `request`. Blocks.

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
+use nydus_host::sync::lock;
 use tokio::time::Instant;
 
 use super::activity::Activity;
-use crate::registry::lock;
 
 /// Connections wait for a slot until none has become free for this long. They are refused then, so that their callers go elsewhere.
 const MAX_WAIT: Duration = Duration::from_secs(10);

@@ -1,0 +1,9 @@
+//! What all programs of Shoal need of their machine. It is internal to Shoal, and may change in any release.
+#![forbid(unsafe_code)]
+
+pub mod input;
+pub mod private;
+pub mod space;
+pub mod sync;
+pub mod text;
+pub mod uncached;
