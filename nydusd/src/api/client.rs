@@ -1,18 +1,15 @@
-//! The API client. It opens one connection per call: calls are rare, and the daemon may restart between them.
+//! The API client.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, StatusCode};
+use nydus_control::client;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::UnixStream;
 
-use super::address::Address;
 use super::types::{
     AccessPattern, BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FsMetrics, Inflight,
     MountRequest, PrefetchMetrics, TraceChange,
@@ -20,9 +17,6 @@ use super::types::{
 
 /// The default timeout of a call.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// In bytes. The per-file metrics of a large image are long.
-const MAX_RESPONSE_SIZE: usize = 64 << 20;
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -256,56 +250,24 @@ impl Client {
     }
 
     /// Returns status and body of a successful response.
-    /// Returns the body of a successful response. The snapshotter also calls the mirror with it.
     #[doc(hidden)]
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
-        let after = self.timeout;
-        match tokio::time::timeout(after, self.exchange(method.clone(), path, body)).await {
-            Ok(result) => result,
-            Err(_) => Err(ClientError::Timeout { socket: self.socket.clone(), method, path: path.to_owned(), after }),
-        }
+        let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
+        client.call(method.clone(), path, body).await.map_err(|error| self.describe(method, path.to_owned(), error))
     }
 
-    async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
-        let unreachable = |source| ClientError::Connect { socket: self.socket.clone(), source };
-        let address = Address::of(&self.socket).map_err(unreachable)?;
-        let stream = UnixStream::connect(address.path()).await.map_err(unreachable)?;
-        let broken = |source: Box<dyn std::error::Error + Send + Sync>| ClientError::Broken {
-            socket: self.socket.clone(),
-            source,
-        };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(error.into()))?;
-        let request = Request::builder()
-            .method(method.clone())
-            .uri(path)
-            .header("host", "localhost")
-            .header("accept", "*/*")
-            .header("content-type", "application/json")
-            .body(Full::new(body))
-            .map_err(|error| broken(error.into()))?;
-        // The connection is polled together with the call, and dropped with it.
-        let reply = async {
-            let response = sender.send_request(request).await.map_err(|error| broken(error.into()))?;
-            let status = response.status();
-            let body =
-                Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await.map_err(broken)?.to_bytes();
-            Ok::<_, ClientError>((status, body))
-        };
-        tokio::pin!(connection, reply);
-        let (status, body) = tokio::select! {
-            reply = &mut reply => reply?,
-            // The daemon may close the connection right after its response, which is still buffered.
-            _ = &mut connection => reply.await?,
-        };
-        if status.is_success() {
-            return Ok((status, body));
+    fn describe(&self, method: Method, path: String, error: client::Error) -> ClientError {
+        let socket = self.socket.clone();
+        match error {
+            client::Error::Connect(source) => ClientError::Connect { socket, source },
+            client::Error::Timeout(after) => ClientError::Timeout { socket, method, path, after },
+            client::Error::Malformed(error) => ClientError::Broken { socket, source: error.into() },
+            client::Error::Broken(source) => ClientError::Broken { socket, source },
+            client::Error::Refused { status, body } => {
+                let plain = |_| ErrorBody { code: String::new(), message: client::quote(&body) };
+                ClientError::Refused { method, path, status, body: serde_json::from_slice(&body).unwrap_or_else(plain) }
+            }
         }
-        let body = serde_json::from_slice(&body).unwrap_or_else(|_| ErrorBody {
-            code: String::new(),
-            message: String::from_utf8_lossy(&body[..body.len().min(512)]).into_owned(),
-        });
-        Err(ClientError::Refused { method, path: path.to_owned(), status, body })
     }
 }
 

@@ -3,6 +3,7 @@
 #![expect(missing_docs, reason = "most fields of the messages say what they are")]
 
 pub mod address;
+pub mod client;
 pub mod listener;
 pub mod offload;
 pub mod socket;

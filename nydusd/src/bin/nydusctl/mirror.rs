@@ -1,4 +1,4 @@
-//! A client of the mirror's control socket for collections, whose bodies are streams.
+//! Calls the routes of collections on the mirror's control socket, whose bodies are streams.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,22 +7,19 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use clap::Args;
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use nydus_control::client::{self, Body, Client, Error};
 use nydus_control::socket::SOCKET;
 use nydus_control::socket::collections::Line;
 use nydus_host::input;
 use nydus_registry::Credential;
 use nydus_registry::registry::Reference;
-use nydusd::api::address::Address;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 
 use crate::cache::places;
 use crate::progress::Meter;
@@ -34,8 +31,6 @@ const SILENCE: Duration = Duration::from_secs(600);
 /// How long a request that fails for a passing reason is repeated without progress: the mirror may be restarting.
 const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 pub(super) const URLS: &str = "\
 URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
@@ -180,13 +175,6 @@ impl Mirror {
 
     /// Returns a successful response.
     pub(super) async fn send(&self, mut request: Builder, body: Body) -> Result<Response<Incoming>, Failure> {
-        let unreachable = |source| Failure::Connect { socket: self.socket.clone(), source };
-        let stream =
-            UnixStream::connect(Address::of(&self.socket).map_err(unreachable)?.path()).await.map_err(unreachable)?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Its errors are those of the request and the body.
-        tokio::spawn(connection);
         let authorization = if let Credential::Bearer(token) = &self.credential {
             Some(format!("Bearer {token}"))
         } else {
@@ -195,23 +183,25 @@ impl Mirror {
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.header("host", "localhost").body(body);
-        let request = request.map_err(|error| Failure::Refused {
-            status: StatusCode::BAD_REQUEST,
-            text: format!("malformed request: {error}"),
-        })?;
-        let response = sender.send_request(request).await.map_err(broken)?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
+        Client::unix(&self.socket).send(request, body).await.map_err(|error| self.describe(error))
+    }
+
+    fn describe(&self, error: Error) -> Failure {
+        match error {
+            Error::Connect(source) => Failure::Connect { socket: self.socket.clone(), source },
+            Error::Malformed(_) => Failure::Refused { status: StatusCode::BAD_REQUEST, text: error.to_string() },
+            Error::Timeout(_) | Error::Broken(_) => broken(error),
+            Error::Refused { status, body } => {
+                let text = match serde_json::from_slice::<Line<()>>(&body) {
+                    Ok(Line::Error(text)) => text,
+                    _ if status == StatusCode::NOT_FOUND => {
+                        "the mirror is of an older release; upgrade nydus-p2p".into()
+                    }
+                    _ => format!("the mirror returned {status}: {}", String::from_utf8_lossy(&body)),
+                };
+                Failure::Refused { status, text }
+            }
         }
-        let body = whole(response).await?;
-        let text = match serde_json::from_slice::<Line<()>>(&body) {
-            Ok(Line::Error(text)) => text,
-            _ if status == StatusCode::NOT_FOUND => "the mirror is of an older release; upgrade nydus-p2p".into(),
-            _ => format!("the mirror returned {status}: {}", String::from_utf8_lossy(&body)),
-        };
-        Err(Failure::Refused { status, text })
     }
 
     pub(super) async fn get(
@@ -226,8 +216,8 @@ impl Mirror {
     }
 
     async fn post(&self, path: &str, request: &impl Serialize) -> Result<Response<Incoming>, Failure> {
-        let body = Full::from(serde_json::to_vec(request).map_err(broken)?).map_err(|never| match never {});
-        self.send(Request::builder().method(Method::POST).uri(path), body.boxed_unsync()).await
+        let body = client::full(serde_json::to_vec(request).map_err(broken)?);
+        self.send(Request::builder().method(Method::POST).uri(path), body).await
     }
 
     pub(super) async fn call<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, Failure> {
@@ -278,7 +268,7 @@ pub(super) async fn next(body: &mut Incoming) -> Result<Option<Bytes>, Failure> 
 }
 
 pub(super) async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure> {
-    Ok(Limited::new(response.into_body(), MAX_RESPONSE).collect().await.map_err(broken)?.to_bytes())
+    client::whole(response, MAX_RESPONSE).await.map_err(broken)
 }
 
 #[cfg(test)]

@@ -2,23 +2,15 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1::handshake;
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper::http::request::Builder;
+use hyper::{Request, StatusCode};
+use nydus_control::client::Client;
 use nydus_registry::overview::{Blob, Delivery, Diagnosis, Peer};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// In bytes.
-const MAX_RESPONSE_SIZE: usize = 64 << 20;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -55,8 +47,7 @@ pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> an
         Command::Blobs => "/swarm/blobs",
         Command::Forget { digest, socket } => return forget(digest, socket).await,
     };
-    let response = async { request(TcpStream::connect(address).await?, Method::GET, path, address).await };
-    let text = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| bail!("timed out after {TIMEOUT:?}"));
+    let text = ask(&Client::tcp(address), Request::get(path).header("host", address)).await;
     let text = text.with_context(|| {
         format!("cannot query nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
     })?;
@@ -72,8 +63,7 @@ pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> an
 
 async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
     let path = format!("/swarm/forget/{digest}");
-    let response = async { request(UnixStream::connect(socket).await?, Method::POST, &path, "nydus-p2p").await };
-    let body = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| bail!("timed out after {TIMEOUT:?}"));
+    let body = ask(&Client::unix(socket), Request::post(path)).await;
     let body = body.with_context(|| {
         format!(
             "cannot delete {digest} through {}; check that nydus-p2p runs with a [swarm] section, that this \
@@ -101,26 +91,12 @@ fn parse<T: DeserializeOwned>(text: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(text).context("unknown response format: use the same version of nydusctl and nydus-p2p")
 }
 
-async fn request(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    method: Method,
-    path: &str,
-    host: &str,
-) -> anyhow::Result<Bytes> {
-    let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // The task ends with the response, or with the process.
-    tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path).header("host", host).body(Empty::<Bytes>::new())?;
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    let body = match Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await {
-        Ok(body) => body.to_bytes(),
-        Err(error) => bail!("response truncated: {error}"),
-    };
-    match status {
-        StatusCode::OK | StatusCode::ACCEPTED => Ok(body),
-        StatusCode::NOT_FOUND => bail!("the node is not in a cluster: its configuration has no [swarm] section"),
-        status => bail!("it returned {status}: {}", String::from_utf8_lossy(&body)),
+async fn ask(client: &Client, request: Builder) -> anyhow::Result<Bytes> {
+    match client.exchange(request, Bytes::new()).await {
+        Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {
+            bail!("the node is not in a cluster: its configuration has no [swarm] section")
+        }
+        answer => Ok(answer?.1),
     }
 }
 

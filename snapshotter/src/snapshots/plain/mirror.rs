@@ -1,4 +1,4 @@
-//! A client of the control socket of the node's mirror; see [`nydus_control::socket::plain`].
+//! The routes for plain images on the control socket of the node's mirror; see [`nydus_control::socket::plain`].
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,10 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::http::Method;
-use nydus_control::socket::SOCKET;
+use nydus_control::client::{Client, Error};
 use nydus_control::socket::plain::{Claim, Layers, StoredBlob, StoredImage};
 use nydus_rafs::{Algorithm, Sha256};
-use nydusd::api::client::{Client, ClientError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
@@ -23,23 +22,31 @@ const PART: u64 = 16 << 20;
 
 /// Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Mirror(Client);
+pub(crate) struct Mirror {
+    client: Client,
+    data_dir: PathBuf,
+}
 
 impl Mirror {
     pub(crate) fn at(data_dir: &Path) -> Self {
-        Self(Client::new(data_dir.join(SOCKET)).with_timeout(LONG_TIMEOUT))
+        Self { client: Client::mirror(data_dir).with_timeout(LONG_TIMEOUT), data_dir: data_dir.to_owned() }
     }
 
     /// Whether an error only says that no mirror runs, or one of an earlier release.
     pub(crate) fn is_absent(error: &anyhow::Error) -> bool {
         match error.downcast_ref() {
-            Some(ClientError::Refused { status, .. }) => *status == 404,
-            other => other.is_some_and(ClientError::is_unreachable),
+            Some(Error::Refused { status, .. }) => *status == 404,
+            other => matches!(other, Some(Error::Connect(_))),
         }
     }
 
+    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
+        let answer = self.client.call(method, path, body).await;
+        Ok(answer.with_context(|| format!("{path} on the control socket in {}", self.data_dir.display()))?.1)
+    }
+
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        Ok(serde_json::from_slice(&self.0.call(Method::POST, path, json(body)?).await?.1)?)
+        Ok(serde_json::from_slice(&self.call(Method::POST, path, json(body)?).await?)?)
     }
 
     /// Returns what the cluster knows of each layer.
@@ -65,7 +72,7 @@ impl Mirror {
         let (mut file, mut hash) = (tokio::fs::File::create_new(path).await?, Sha256::default());
         for start in (0..claim.size).step_by(PART as usize) {
             let route = format!("/indexes/content/{start}/{}", claim.size.min(start + PART));
-            let (_, bytes) = self.0.call(Method::GET, &route, json(claim)?).await?;
+            let bytes = self.call(Method::GET, &route, json(claim)?).await?;
             hash.update(&bytes);
             file.write_all(&bytes).await?;
         }
@@ -76,11 +83,11 @@ impl Mirror {
     /// Hands over an index that this node has built.
     pub(crate) async fn publish(&self, layer: &str, diff_id: &str, index: Vec<u8>) -> Result<()> {
         let route = format!("/indexes/{layer}/{diff_id}/{}/{}", Algorithm::Sha256.digest(&index), index.len());
-        Ok(self.0.call(Method::PUT, &route, index.into()).await.map(drop)?)
+        self.call(Method::PUT, &route, index.into()).await.map(drop)
     }
 
     pub(crate) async fn refute(&self, claim: &Claim) -> Result<()> {
-        Ok(self.0.call(Method::POST, "/indexes/refute", json(claim)?).await.map(drop)?)
+        self.call(Method::POST, "/indexes/refute", json(claim)?).await.map(drop)
     }
 
     /// Returns a number that changes when the mirror may have lost what it was handed.

@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use nydus_control::client::Client;
 use nydus_host::private;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::host::Directories;
 use super::{api, files, settings};
 
 /// The user and group of the mirror's pod.
 const USER: u32 = 65532;
+const METRICS: &str = "127.0.0.1:4002";
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECTORIES: Directories = Directories("mirror-directories");
 /// Where Debian and Alpine, Red Hat, and SUSE keep the trusted CAs.
 const CA_BUNDLES: [&str; 3] =
@@ -104,14 +105,11 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
 /// Returns the number of ready members that this node's mirror knows.
 pub(super) async fn members() -> Result<i32> {
     let ask = async {
-        let (mut stream, mut response) = (TcpStream::connect("127.0.0.1:4002").await?, String::new());
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-        stream.take(1 << 20).read_to_string(&mut response).await?;
+        let response = Client::tcp(METRICS).with_timeout(METRICS_TIMEOUT).get("/metrics").await?;
         let count = response.lines().find_map(|line| line.strip_prefix("nydus_p2p_swarm_members "));
         anyhow::Ok(count.context("it reports no members")?.parse()?)
     };
-    let answer = tokio::time::timeout(Duration::from_secs(5), ask).await;
-    answer.unwrap_or_else(|elapsed| Err(elapsed.into())).context("asking the mirror at 127.0.0.1:4002")
+    ask.await.with_context(|| format!("asking the mirror at {METRICS}"))
 }
 
 #[cfg(test)]
