@@ -1,10 +1,10 @@
 //! `nydusify mount`: serves an image with a dedicated nydusd until interrupted.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use nydus_control::launch::Launch;
 use nydus_registry::Credential;
 use nydus_registry::registry::{Client, Reference};
 use nydus_registry::store::Bucket;
@@ -84,15 +84,10 @@ pub async fn mount_from(
     std::fs::create_dir_all(&request.mount_path)
         .with_context(|| format!("creating the directory {}", request.mount_path.display()))?;
 
-    let mut nydusd = tokio::process::Command::new(&request.nydusd);
-    nydusd.arg("fuse").arg("--config").arg(&config).arg("--bootstrap").arg(&boot);
-    nydusd.arg("--mountpoint").arg(&request.mount_path).arg("--log-level").arg("warn").stdin(Stdio::null());
-    // A separate process group keeps Ctrl-C from reaching nydusd directly.
-    let mut nydusd = nydusd
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
-        .with_context(|| format!("starting {}", request.nydusd.display()))?;
+    let mut launch = Launch::new(&request.nydusd, &request.mount_path);
+    launch.image(&boot, &config);
+    launch.log_level("warn");
+    let mut nydusd = launch.attached().with_context(|| format!("starting {}", request.nydusd.display()))?;
     tracing::info!(image = %request.target, path = %request.mount_path.display(), "mounting until interrupted");
     tokio::select! {
         ended = nydusd.wait() => {

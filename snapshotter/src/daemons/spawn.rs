@@ -1,20 +1,18 @@
 //! Starts and stops one nydusd.
 
 use std::fs;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_control::launch::{self, Launch, Service};
 use nydus_host::private;
-use nydusd::api::types::DaemonState;
 use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
-use tokio::process::Command;
 
 use super::{Daemon, Inner, Process, Recovery, Scope, ServeError, successor};
 use crate::daemons::bootstrap;
@@ -47,29 +45,22 @@ impl Inner {
             private_directory(file.parent().expect("the path has a parent"))?;
         }
         private_directory(&self.settings.work_dir)?;
-        let output =
-            private::options().create(true).append(true).open(&log).map_err(ServeError::io("opening", &log))?;
-        let errors = output.try_clone().map_err(ServeError::io("opening", &log))?;
 
         let program = self.program();
-        let mut command = Command::new(&program);
+        let mut launch = Launch::new(&program, &daemon.mountpoint);
+        launch.log_level(&self.settings.log_level);
+        if let Scope::One(image) = daemon.serves {
+            let found = bootstrap::find(&self.layout.upper(image))?;
+            launch.image(&found.path, &self.layout.image_config(&daemon.name, image));
+        }
+        let command = launch.command();
         // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read through it have
         // exited and its mount is gone.
         let mut name = std::ffi::OsString::from("@");
         name.push(&program);
-        command.arg0(name).arg("fuse");
+        command.arg0(name);
         if let Some(threads) = self.settings.threads {
             command.arg("--thread-num").arg(threads.to_string());
-        }
-        command.arg("--mountpoint").arg(&daemon.mountpoint).arg("--apisock").arg(&daemon.socket);
-        command.arg("--log-level").arg(&self.settings.log_level).arg("--log-file").arg(&log);
-        if self.settings.log_rotation > 0 {
-            command.arg("--log-rotation-size").arg(self.settings.log_rotation.to_string());
-        }
-        if let Scope::One(image) = daemon.serves {
-            let found = bootstrap::find(&self.layout.upper(image))?;
-            command.arg("--bootstrap").arg(found.path);
-            command.arg("--config").arg(self.layout.image_config(&daemon.name, image));
         }
         let source = format!("{}/api/v1/daemons/{}/backend", self.layout.own_socket().display(), daemon.name);
         command.env(BACKEND_SOURCE, source);
@@ -80,30 +71,21 @@ impl Inner {
             Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
             Recovery::None => command.env_remove(failover::VARIABLE),
         };
-        // A separate process group: Ctrl-C must stop only the snapshotter, because containers outlive it.
-        command.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
+
+        let service = Service {
+            socket: &daemon.socket,
+            log: &log,
+            log_rotation: self.settings.log_rotation,
+            start_timeout: START_TIMEOUT,
+        };
         let failed = |why: String| ServeError::Start { program: program.clone(), why };
-        let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
+        let mut child =
+            launch.detached(&service, successor::stop_holder(daemon)).await.map_err(|error| match error {
+                launch::Error::Log { path, error } => ServeError::io("opening", &path)(error),
+                other => failed(other.to_string()),
+            })?;
         let pid =
             child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it exited immediately".into()))?;
-
-        let started = tokio::time::Instant::now();
-        let client = daemon.client().with_timeout(Duration::from_secs(1));
-        loop {
-            if let Ok(Some(status)) = child.try_wait() {
-                return Err(failed(format!("it exited with {status}; {}", last_line(&log))));
-            }
-            match client.info().await {
-                Ok(info) if info.state == DaemonState::Running => break,
-                _ if started.elapsed() < START_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
-                _ => {
-                    successor::stop_holder(daemon).await;
-                    let ended = child.kill().await;
-                    tracing::debug!(?ended, pid, "killing nydusd, which did not become ready");
-                    return Err(failed(format!("not ready after {} s; {}", START_TIMEOUT.as_secs(), last_line(&log))));
-                }
-            }
-        }
         daemon.lock().process = Process::find(pid);
         tracing::info!(daemon = daemon.name, pid, "nydusd started");
         // Reaps the child, which would otherwise stay a zombie.
@@ -161,22 +143,4 @@ pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
 
 fn private_directory(path: &Path) -> Result<(), ServeError> {
     private::create_dir(path).map_err(ServeError::io("creating", path))
-}
-
-/// Describes the last line of a log, for an error message.
-fn last_line(log: &Path) -> String {
-    const TAIL: u64 = 2048;
-    let mut end = Vec::new();
-    let read = nydus_host::input::open(log).and_then(|(mut file, size)| {
-        file.seek(SeekFrom::Start(size.saturating_sub(TAIL)))?;
-        file.take(TAIL).read_to_end(&mut end)
-    });
-    if let Err(error) = read {
-        return format!("its log {} cannot be read: {error}", log.display());
-    }
-    let end = String::from_utf8_lossy(&end);
-    match end.lines().rev().find(|line| !line.trim().is_empty()) {
-        Some(line) => format!("its log {} ends with: {}", log.display(), line.trim()),
-        None => format!("its log {} is empty", log.display()),
-    }
 }

@@ -7,15 +7,14 @@
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
+use nydus_control::launch::{Launch, Service};
 use nydus_control::socket::collections::Image;
-use nydus_host::{input, private};
+use nydus_host::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
 use nydusd::api::Client;
@@ -27,6 +26,8 @@ use crate::cache::{places, terminal};
 use crate::mirror::{self, Mirror};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
+/// In MiB.
+const LOG_ROTATION: u64 = 10;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -181,26 +182,17 @@ async fn bootstrap(mirror: &Mirror, image: &Image) -> anyhow::Result<Vec<u8>> {
 
 async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
     let beside = std::env::current_exe()?.with_file_name("nydusd");
-    let (program, log, socket) =
-        (if beside.exists() { beside } else { "nydusd".into() }, state.join("nydusd.log"), state.join("api.sock"));
-    let output = private::options().create(true).append(true).open(&log)?;
-    let mut command = Command::new(&program);
-    command.arg("fuse").arg("--mountpoint").arg(dir).arg("--apisock").arg(&socket);
-    command.arg("--bootstrap").arg(state.join("image.boot")).arg("--config").arg(state.join("nydusd.json"));
-    command.arg("--log-file").arg(&log).args(["--log-rotation-size", "10"]).env(failover::VARIABLE, failover::ON);
-    command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).current_dir("/").process_group(0);
-    let (mut child, begun) =
-        (command.spawn().with_context(|| format!("could not start {}", program.display()))?, Instant::now());
-    while Client::new(&socket).info().await.is_err() {
-        if begun.elapsed() > START_TIMEOUT {
-            child.kill()?;
-        }
-        if let Some(status) = child.try_wait()? {
-            let log = input::read_text(&log, input::MAX_STATE)?;
-            bail!("nydusd ended with {status}: {}", log.lines().next_back().unwrap_or_default());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let program = if beside.exists() { beside } else { "nydusd".into() };
+    let mut launch = Launch::new(&program, dir);
+    launch.image(&state.join("image.boot"), &state.join("nydusd.json"));
+    launch.command().env(failover::VARIABLE, failover::ON).current_dir("/");
+
+    let socket = &state.join("api.sock");
+    let log = &state.join("nydusd.log");
+    let service = Service { socket, log, log_rotation: LOG_ROTATION, start_timeout: START_TIMEOUT };
+    // This fails if nydusd has not come as far as to start a holder.
+    let stop_holder = async { drop(HolderClient::of(socket).close()) };
+    launch.detached(&service, stop_holder).await.with_context(|| format!("could not start {}", program.display()))?;
     Ok(())
 }
 
