@@ -25,12 +25,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 
 use crate::labels::IdMap;
-use crate::mountinfo::is_mounted;
 
 /// The paths below one root.
 #[derive(Debug, Clone)]

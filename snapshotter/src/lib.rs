@@ -23,7 +23,6 @@ mod kubernetes;
 pub mod labels;
 pub mod layout;
 pub mod meta;
-mod mountinfo;
 pub mod notify;
 mod repositories;
 pub mod run;

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{getgid, getuid};
+use nydus_host::mounts::{self, Mount};
 
 /// The maximum pages of a request or reply, which the FUSE library announces in its INIT reply.
 const PAGES: usize = 256;
@@ -43,17 +43,9 @@ pub(crate) fn detach(mountpoint: &Path) -> io::Result<()> {
     Ok(umount2(mountpoint, MntFlags::MNT_DETACH)?)
 }
 
-/// The mount table's entry for the topmost mount at a path.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mounted {
-    /// `major:minor` of the filesystem.
-    pub(crate) device: String,
-    pub(crate) fstype: String,
-}
-
 /// Looks `mountpoint` up in the mount table without accessing the mount, which fails if its server is dead.
-pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mounted>> {
-    Ok(find(&std::fs::read("/proc/self/mountinfo")?, &resolved(mountpoint)))
+pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mount>> {
+    Ok(find(mounts::list()?, &resolved(mountpoint)))
 }
 
 /// Resolves symbolic links, as the mount table does, without accessing the mount itself.
@@ -68,18 +60,9 @@ pub(crate) fn resolved(mountpoint: &Path) -> PathBuf {
     }
 }
 
-fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
-    table.split(|&byte| byte == b'\n').rev().find_map(|line| {
-        let mut fields = line.split(|&byte| byte == b' ');
-        let device = fields.nth(2)?;
-        let path = unescape(fields.nth(1)?);
-        if path != mountpoint {
-            return None;
-        }
-        let fstype = fields.skip_while(|field| *field != b"-").nth(1)?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Some(Mounted { device: text(device), fstype: text(fstype) })
-    })
+/// Returns the topmost mount at a path.
+fn find(table: Vec<Mount>, mountpoint: &Path) -> Option<Mount> {
+    table.into_iter().rfind(|mount| mount.path == mountpoint)
 }
 
 /// Returns whether an overlay has a lower directory at or below `mountpoint`. An overlay does not keep a mount busy, so the mount
@@ -90,22 +73,19 @@ pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
 
 /// Returns the lower directories of the overlays in all visible mount namespaces.
 pub(crate) fn lower_directories() -> io::Result<Vec<PathBuf>> {
-    let mut lowers = lowers_in(&std::fs::read("/proc/self/mountinfo")?);
+    let mut lowers = lowers_in(&mounts::list()?);
     let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
     // Entries that are not processes, and processes that have just exited, have no table.
     for process in std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()) {
         if std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace)) {
-            lowers.extend(std::fs::read(process.join("mountinfo")).iter().flat_map(|table| lowers_in(table)));
+            lowers.extend(mounts::of_process(&process).iter().flat_map(|table| lowers_in(table)));
         }
     }
     Ok(lowers)
 }
 
-fn lowers_in(table: &[u8]) -> Vec<PathBuf> {
-    let options = table.split(|&byte| byte == b'\n').filter_map(|line| line.rsplit(|&byte| byte == b' ').next());
-    let options = options.flat_map(|options| options.split(|&byte| byte == b','));
-    let lowers = options.filter_map(|option| option.strip_prefix(b"lowerdir=").or(option.strip_prefix(b"lowerdir+=")));
-    lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape).collect()
+fn lowers_in(table: &[Mount]) -> Vec<PathBuf> {
+    table.iter().flat_map(Mount::lowers).collect()
 }
 
 /// Returns whether one of `lowers` is at or below `path`.
@@ -113,26 +93,6 @@ pub(crate) fn has_any_below(lowers: &[PathBuf], path: &Path) -> bool {
     // With many layers, containerd makes their paths relative to the common parent.
     let tails: Vec<&Path> = path.ancestors().skip(1).filter_map(|above| path.strip_prefix(above).ok()).collect();
     lowers.iter().any(|lower| lower.starts_with(path) || tails.iter().any(|tail| lower.starts_with(tail)))
-}
-
-/// The kernel writes space, tab, newline and backslash as three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, tail)) = rest.split_first() {
-        let octal = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(value) if byte == b'\\' => {
-                out.push(value);
-                rest = &tail[3..];
-            }
-            _ => {
-                out.push(byte);
-                rest = tail;
-            }
-        }
-    }
-    PathBuf::from(std::ffi::OsString::from_vec(out))
 }
 
 /// Sets how much the kernel reads ahead on the filesystem `device` (`major:minor`), in KiB.
@@ -174,7 +134,11 @@ mod tests {
         ];
         for (lowers, found) in table {
             let line = format!("36 35 0:60 / /rootfs rw - overlay overlay rw,{lowers},upperdir=/u,xino=on\n");
-            assert_eq!(has_any_below(&lowers_in(line.as_bytes()), Path::new("/r s/mnt")), found, "{lowers}");
+            assert_eq!(
+                has_any_below(&lowers_in(&mounts::parse(line.as_bytes())), Path::new("/r s/mnt")),
+                found,
+                "{lowers}"
+            );
         }
     }
 
@@ -199,8 +163,8 @@ mod tests {
              37 36 0:51 / {escaped} ro - fuse rafs ro,user_id=0\n\
              38 36 0:52 / /mnt/other ro - tmpfs none ro\n"
         );
-        let found = find(table.as_bytes(), path).expect("it is in the table");
-        assert_eq!(found, Mounted { device: "0:51".to_owned(), fstype: "fuse".to_owned() });
-        assert_eq!(find(table.as_bytes(), Path::new("/mnt")), None);
+        let found = find(mounts::parse(table.as_bytes()), path).expect("it is in the table");
+        assert_eq!((&*found.device, &*found.fstype), ("0:51", "fuse"));
+        assert_eq!(find(mounts::parse(table.as_bytes()), Path::new("/mnt")), None);
     }
 }

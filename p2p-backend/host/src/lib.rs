@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod input;
+pub mod mounts;
 pub mod private;
 pub mod space;
 pub mod sync;

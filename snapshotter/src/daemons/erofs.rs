@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
+use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
 use nydusd::api::client::ClientError;
 use nydusd::api::erofs::{ErofsRequest, ErofsState};
@@ -19,7 +20,6 @@ use nydusd::fuse::owners::Owners;
 use super::{Daemons, Inner, Lower, Owner};
 use crate::labels::{self, IdMap};
 use crate::meta::Record;
-use crate::mountinfo::{self, is_mounted};
 use crate::status::SnapshotError;
 
 /// A mount stays this long after its last container, with its page cache. Its cache files cannot be evicted meanwhile.
@@ -162,7 +162,7 @@ impl Inner {
         // The directory exists only where the key was ever set.
         let Ok(entries) = fs::read_dir(self.layout.erofs()) else { return Ok(()) };
         // A superseded mount holds deleted files, and can only go with the one above it. The next container gets a new one.
-        let stacked = mountinfo::stacked().map_err(SnapshotError::io("listing the mounts in", &self.layout.erofs()))?;
+        let stacked = stacked().map_err(SnapshotError::io("listing the mounts in", &self.layout.erofs()))?;
         let mut images = HashMap::new();
         for entry in entries.flatten() {
             let (name, directory) = (entry.file_name(), entry.path());
@@ -195,4 +195,12 @@ fn unmount_all(directory: &Path) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+/// Returns the mountpoints at which one file system covers another.
+fn stacked() -> io::Result<HashSet<PathBuf>> {
+    let table = mounts::list()?;
+    let mut lowest = HashMap::new();
+    let covering = table.iter().filter(|mount| **lowest.entry(&mount.path).or_insert(&mount.device) != mount.device);
+    Ok(covering.map(|mount| mount.path.clone()).collect())
 }

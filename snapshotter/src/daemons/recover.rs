@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use nydus_host::mounts::is_mounted;
 use nydusd::api::client::ClientError;
 use nydusd::api::types::DaemonState;
 use nydusd::failover::HolderClient;
@@ -15,7 +16,6 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use super::successor::query_holder;
 use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, Scope, ServeError};
 use crate::meta::Instance;
-use crate::mountinfo::is_mounted;
 
 /// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,22 +1,21 @@
 //! Starts and stops one nydusd.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_control::launch::{self, Launch, Service};
+use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
 
 use super::{Daemon, Inner, Process, Recovery, Scope, ServeError, successor};
 use crate::daemons::bootstrap;
-use crate::mountinfo::is_mounted;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 

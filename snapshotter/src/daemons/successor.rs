@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::mounts::is_mounted;
 use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
 use super::{Daemon, Inner, Process, process};
-use crate::mountinfo::is_mounted;
 
 /// How often the holder is polled for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

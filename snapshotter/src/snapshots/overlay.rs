@@ -1,8 +1,7 @@
 //! Detects the required overlayfs options, and cleans up after volatile mounts.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use crate::snapshots::mounts::Overlay;
 
@@ -36,10 +35,5 @@ pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
 }
 
 fn is_upper_of_a_mount(upper: &Path) -> io::Result<bool> {
-    let wanted = format!("upperdir={}", upper.display());
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(mounts.lines().any(|line| {
-        let options = line.rsplit(' ').next().unwrap_or_default();
-        options.split(',').any(|option| option == wanted)
-    }))
+    Ok(nydus_host::mounts::list()?.iter().any(|mount| mount.upper().as_deref() == Some(upper)))
 }

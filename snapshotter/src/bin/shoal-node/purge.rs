@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::mounts::{self, Mount};
 
 use crate::service::{self, systemctl};
 use crate::{journal, retire};
@@ -29,20 +30,14 @@ const PROGRAM: &str = "bin/shoal-node";
 /// A file of the Debian package.
 const DEBIAN: &str = "/usr/lib/shoal/lifecycle";
 
-/// Returns the mountpoints and options of all mounts.
-fn mounts() -> Result<Vec<(PathBuf, String)>> {
-    let table = fs::read("/proc/self/mounts").context("reading the mount table")?;
-    let row = |row: &str| {
-        let mut fields = row.split(' ').map(|field| field.replace("\\040", " "));
-        Some((fields.nth(1)?.into(), fields.nth(1)?))
-    };
-    Ok(String::from_utf8_lossy(&table).lines().filter_map(row).collect())
+fn mounts() -> Result<Vec<Mount>> {
+    mounts::list().context("reading the mount table")
 }
 
 /// Returns an overlay that has a layer below `root`.
 pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
-    let marks = ["upperdir", "lowerdir"].map(|option| format!("{option}={}/", root.display()));
-    Ok(mounts()?.into_iter().find(|(_, options)| marks.iter().any(|mark| options.contains(mark))).map(|mount| mount.0))
+    let uses_root = |mount: &Mount| mount.lowers().chain(mount.upper()).any(|layer| layer.starts_with(root));
+    Ok(mounts()?.into_iter().find(uses_root).map(|mount| mount.path))
 }
 
 fn on_units(words: &[&str]) -> Result<()> {
@@ -58,7 +53,9 @@ fn on_units(words: &[&str]) -> Result<()> {
 pub(crate) async fn stop(root: &Path) -> Result<()> {
     on_units(&["stop"])?;
     let real = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    for (mountpoint, _) in mounts()?.iter().rev().filter(|(path, _)| path.starts_with(&real) && *path != real) {
+    for mountpoint in
+        mounts()?.iter().rev().map(|mount| &mount.path).filter(|path| path.starts_with(&real) && **path != real)
+    {
         match umount2(mountpoint, MntFlags::MNT_DETACH) {
             // It went with another mount.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
@@ -119,7 +116,7 @@ fn remove_file(path: &Path) -> Result<()> {
 /// Follows no link, so the layers of overlayfs stay. A directory that is a mountpoint stays, empty.
 fn remove_tree(path: &Path) -> Result<()> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let inner = mounts()?.into_iter().map(|mount| mount.0).find(|inner| inner.starts_with(&real) && *inner != real);
+    let inner = mounts()?.into_iter().map(|mount| mount.path).find(|inner| inner.starts_with(&real) && *inner != real);
     ensure!(inner.is_none(), "cannot delete {}: unmount {}", path.display(), inner.unwrap_or_default().display());
     match fs::remove_dir_all(path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy) => Ok(()),
