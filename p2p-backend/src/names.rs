@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::image::{Descriptor, Manifest};
 use nydus_scheduler::{Access, Object};
 use serde::{Deserialize, Serialize};
 
@@ -86,26 +87,6 @@ struct Table {
     is_changed: bool,
 }
 
-#[derive(Deserialize)]
-struct Manifest {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-    #[serde(default)]
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Deserialize)]
-struct Descriptor {
-    digest: String,
-    size: u64,
-}
-
-impl Descriptor {
-    fn digest(&self) -> Option<Digest> {
-        self.digest.strip_prefix("sha256:")?.parse().ok()
-    }
-}
-
 /// Shortens a text in its middle: the ends of a URL say most.
 pub(crate) fn shortened(text: &str) -> String {
     match text.chars().count().checked_sub(MAX_TEXT) {
@@ -182,7 +163,7 @@ impl Names {
         let key = key(&[origin.as_bytes(), &digest.0]);
         let tag = tag.map(str::to_owned).or_else(|| table.tags.get(&key).cloned());
         if let Some(tag) = &tag {
-            let children = manifest.manifests.iter().filter_map(Descriptor::digest);
+            let children = manifest.manifests.iter().filter_map(Descriptor::sha256);
             children.take(MAX_NAMES).for_each(|child| table.note_tag(origin, &child, tag));
         }
         let (rank, text) = match tag {
@@ -193,7 +174,7 @@ impl Names {
         let layers = manifest
             .layers
             .iter()
-            .filter_map(|layer| Some((scopes.object(origin, Object(layer.digest()?)).0, layer.size)));
+            .filter_map(|layer| Some((scopes.object(origin, Object(layer.sha256()?)).0, layer.size?)));
         table.note(key, rank, &text, layers).witness = Some(scopes.access(origin, Object(digest)));
         Some(key)
     }

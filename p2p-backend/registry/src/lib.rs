@@ -11,6 +11,8 @@ pub mod credentials;
 mod error;
 pub mod go_flags;
 pub mod http;
+#[doc(hidden)]
+pub mod image;
 pub mod localfs;
 pub mod memory;
 pub mod metrics;

@@ -11,10 +11,10 @@ use http::header::{ACCEPT, AUTHORIZATION};
 use nydus_control::socket::collections::check_title;
 use nydus_host::text;
 use nydus_rafs::Algorithm;
+use nydus_registry::image::{self, Descriptor, Manifest};
 use nydus_registry::registry::MAX_MANIFEST;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
-use serde::Deserialize;
 
 use super::address::Address;
 use super::listing::{File, Listing, Shape};
@@ -34,25 +34,6 @@ const IMAGE_CONFIGS: [&str; 3] = [
     "application/vnd.nydus.image.config.v1+json",
 ];
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Manifest {
-    manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Descriptor {
-    media_type: String,
-    artifact_type: String,
-    digest: String,
-    size: u64,
-    annotations: Option<BTreeMap<String, String>>,
-    platform: Option<serde_json::Value>,
-}
-
 /// `OS/ARCHITECTURE[/VARIANT]`.
 #[derive(Debug, Clone)]
 pub(crate) struct Platform(Vec<String>);
@@ -70,49 +51,39 @@ impl Platform {
         is_valid.then_some(Self(parts)).ok_or_else(invalid)
     }
 
-    fn is(&self, listed: &serde_json::Value) -> bool {
-        let mut parts = ["os", "architecture", "variant"].into_iter().zip(&self.0);
+    fn is(&self, listed: &image::Platform) -> bool {
+        let mut parts = [&listed.os, &listed.architecture, &listed.variant].into_iter().zip(&self.0);
         // arm64 is v8 unless it says otherwise.
-        parts.all(|(key, own)| listed[key] == **own || (own == "v8" && listed[key].is_null()))
+        parts.all(|(listed, own)| listed == own || (own == "v8" && listed.is_empty()))
     }
 }
 
-impl Descriptor {
-    fn annotation(&self, name: &str) -> Option<&str> {
-        self.annotations.as_ref()?.get(name).map(String::as_str)
-    }
+fn object_of(blob: &Descriptor) -> Result<Object, Error> {
+    let object = blob.sha256().map(Object).filter(|object| object.check() == Check::Sha256);
+    object.ok_or_else(|| {
+        Error::Invalid(format!("its manifest has the digest {:?}; only sha256 is supported", blob.digest))
+    })
+}
 
-    fn object(&self) -> Result<Object, Error> {
-        let object = self.digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok()).map(Object);
-        let object = object.filter(|object| object.check() == Check::Sha256);
-        object.ok_or_else(|| {
-            Error::Invalid(format!("its manifest has the digest {:?}; only sha256 is supported", self.digest))
-        })
-    }
+/// Returns the path of a layer that is a file as it is: a ModelPack's raw one, or one that ORAS does not unpack.
+fn path_of(blob: &Descriptor) -> Option<&str> {
+    let is_model =
+        ["cncf", "cnai"].iter().any(|body| blob.media_type.starts_with(&format!("application/vnd.{body}.model.")));
+    let is_raw = if is_model {
+        blob.media_type.ends_with(".raw")
+    } else {
+        blob.annotation("io.deis.oras.content.unpack") != Some("true")
+    };
+    let names = ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
+    names.iter().find_map(|name| blob.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
+}
 
-    /// Returns the path of a layer that is a file as it is: a ModelPack's raw one, or one that ORAS does not unpack.
-    fn file(&self) -> Option<&str> {
-        let is_model =
-            ["cncf", "cnai"].iter().any(|body| self.media_type.starts_with(&format!("application/vnd.{body}.model.")));
-        let is_raw = if is_model {
-            self.media_type.ends_with(".raw")
-        } else {
-            self.annotation("io.deis.oras.content.unpack") != Some("true")
-        };
-        let names = ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
-        names.iter().find_map(|name| self.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
-    }
-
-    /// Ranks an entry of an index; none if it is for another platform.
-    fn rank(&self, wanted: &Platform) -> Option<bool> {
-        let platform = self
-            .platform
-            .as_ref()
-            .filter(|platform| platform["architecture"].as_str().is_some_and(|it| !it.is_empty()));
-        let is_nydus = self.artifact_type.contains("nydus")
-            || platform.is_some_and(|it| it["os.features"].to_string().contains("nydus"));
-        platform.is_none_or(|platform| wanted.is(platform)).then_some(is_nydus)
-    }
+/// Ranks an entry of an index; none if it is for another platform.
+fn rank(entry: &Descriptor, wanted: &Platform) -> Option<bool> {
+    let platform = entry.platform.as_ref().filter(|platform| !platform.architecture.is_empty());
+    let is_nydus = entry.artifact_type.contains("nydus")
+        || (platform.is_some() && entry.features().any(|feature| feature.contains("nydus")));
+    platform.is_none_or(|platform| wanted.is(platform)).then_some(is_nydus)
 }
 
 pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
@@ -183,40 +154,43 @@ impl Artifacts {
         if is_index {
             let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
             let wanted = caller.platform.clone().map_or_else(own, Ok)?;
-            let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((entry.rank(&wanted)?, entry)));
+            let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
             let missing =
                 || Error::Missing(format!("its image index has nothing for the platform {}", wanted.0.join("/")));
             let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
-            bytes = self.manifest(registry, repo, &format!("sha256:{}", best.object()?.0), caller).await?;
+            bytes = self.manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller).await?;
             manifest = read_manifest(&bytes)?;
         }
         let origin = Origin::Registry { registry, repo };
         let Manifest { config, layers, .. } = manifest;
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
         let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
-        let access = |layer: &Descriptor| layer.object().map(|stated| self.scopes.access(&origin.to_string(), stated));
-        let file = |path: &str, layer: &Descriptor| Ok(File::of_access(path.to_owned(), layer.size, &access(layer)?));
+        let access =
+            |layer: &Descriptor| object_of(layer).map(|stated| self.scopes.access(&origin.to_string(), stated));
+        let file = |path: &str, layer: &Descriptor| {
+            let size = layer.size.ok_or_else(|| Error::Invalid(format!("its manifest lacks the size of {path:?}")))?;
+            Ok(File::of_access(path.to_owned(), size, &access(layer)?))
+        };
         let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
             && !is_index
-            && config.size <= MAX_MANIFEST as u64
+            && config.size.is_some_and(|size| size <= MAX_MANIFEST as u64)
         {
-            let own: serde_json::Value =
+            let own: image::Platform =
                 serde_json::from_slice(&self.reader.read_all(&file("config", config)?, caller).await?)
                     .unwrap_or_default();
             if !wanted.is(&own) {
-                let os = &own["os"];
-                let architecture = &own["architecture"];
+                let image::Platform { os, architecture, .. } = own;
                 return Err(Error::Missing(format!(
-                    "it is only for {os} on {architecture}, not for {}",
+                    "it is only for {os:?} on {architecture:?}, not for {}",
                     wanted.0.join("/")
                 )));
             }
         }
         if let Some(files) = layers
             .iter()
-            .map(|layer| Some(file(layer.file()?, layer)))
+            .map(|layer| Some(file(path_of(layer)?, layer)))
             .collect::<Option<Result<_, Error>>>()
             .filter(|_| !is_image)
         {

@@ -3,41 +3,13 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use anyhow::Result;
-use serde::Deserialize;
+use nydus_registry::image::{Descriptor, Manifest};
 
 use crate::client::{Client, Labels};
 use crate::settings::NYDUS;
 
 /// With a snapshotter's name appended: the label that keeps a snapshot alive. An image's configuration names its top layer in it.
 pub(crate) const SNAPSHOT_REF: &str = "containerd.io/gc.ref.snapshot.";
-
-/// An index or a manifest.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Manifest {
-    pub(crate) manifests: Vec<Descriptor>,
-    pub(crate) config: Option<Descriptor>,
-    pub(crate) layers: Vec<Descriptor>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Descriptor {
-    pub(crate) media_type: String,
-    pub(crate) artifact_type: String,
-    pub(crate) digest: String,
-    pub(crate) annotations: Labels,
-    pub(crate) platform: Option<Platform>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Platform {
-    pub(crate) os: String,
-    pub(crate) architecture: String,
-    #[serde(rename = "os.features")]
-    pub(crate) features: Vec<String>,
-}
 
 /// An image that a snapshotter neither has nor can unpack. kubelet takes it for present, and never pulls it again.
 #[derive(Debug, Clone)]

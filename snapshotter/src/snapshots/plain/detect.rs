@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_registry::Route;
+use nydus_registry::image::{Descriptor, Manifest};
 use nydus_registry::registry::Reference;
-use serde::Deserialize;
 
-use super::manifest::{Descriptor, Manifest, Pulled, hex};
+use super::manifest::{Pulled, hex};
 use super::stack::Staged;
 use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, blocking, check_readable};
 use crate::daemons::bootstrap;
@@ -22,11 +22,6 @@ const NYDUS_FEATURE: &str = "nydus.remoteimage.v1";
 const MAX_CANDIDATES: usize = 4;
 /// For the bootstrap layer, and for each request for it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
-
-#[derive(Deserialize)]
-struct Index {
-    manifests: Vec<Descriptor>,
-}
 
 impl PlainImages {
     pub(super) async fn stage_detected(
@@ -49,8 +44,9 @@ impl PlainImages {
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;
         let (slow, digest) = (self.route(labels, None, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
+        let size = layer.size.context("its manifest lacks the size of the bootstrap")?;
         let extracted =
-            tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, layer.size, &staged.image())).await;
+            tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, size, &staged.image())).await;
         extracted.context("its bootstrap has not arrived in time")??;
         let directory = staged.path().to_owned();
         let blobs = blocking(move || {
@@ -74,16 +70,17 @@ impl PlainImages {
             let wanted = self.options.index_detect && reference.target() != pulled.digest;
             let index = if wanted { route.manifest(reference.target()).await? } else { None };
             let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
-            let listed = beside(serde_json::from_slice::<Index>(&index.bytes)?.manifests, &pulled.digest);
+            let listed = beside(serde_json::from_slice::<Manifest>(&index.bytes)?.manifests, &pulled.digest);
             anyhow::Ok(listed.into_iter().map(|manifest| (manifest, Some(index.digest.clone()))).collect())
         };
         let referring = async {
             let index = if self.options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
             let Some(index) = index else { return Ok(Vec::new()) };
-            let mut referrers = serde_json::from_value::<Index>(serde_json::to_value(index)?)?.manifests;
+            let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
             // Without an artifact type, registries state that of the configuration.
             referrers.retain(|it| {
-                it.artifact_type.as_ref().is_none_or(|kind| kind.contains("nydus") || kind.contains(".image."))
+                let kind = &it.artifact_type;
+                kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
             });
             anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
         };
@@ -91,7 +88,7 @@ impl PlainImages {
         for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
             let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
             let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
-            if let Some(top) = top.filter(|layer| layer.has_annotation(labels::NYDUS_BOOTSTRAP)) {
+            if let Some(top) = top.filter(|layer| layer.annotations.contains_key(labels::NYDUS_BOOTSTRAP)) {
                 ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
                 return Ok(Some((top, index.clone())));
             }
@@ -106,9 +103,8 @@ fn beside(mut manifests: Vec<Descriptor>, digest: &str) -> Vec<Descriptor> {
         |it: &Descriptor| it.platform.as_ref().map(|it| (it.os.clone(), it.architecture.clone(), it.variant.clone()));
     let own = manifests.iter().find(|manifest| manifest.digest == digest).map(platform);
     manifests.retain(|manifest| {
-        let mut features = manifest.platform.iter().flat_map(|platform| &platform.features).flatten();
         Some(platform(manifest)) == own
-            && (manifest.artifact_type.as_deref() == Some(NYDUS_MANIFEST) || features.any(|it| it == NYDUS_FEATURE))
+            && (manifest.artifact_type == NYDUS_MANIFEST || manifest.features().any(|it| it == NYDUS_FEATURE))
     });
     manifests
 }

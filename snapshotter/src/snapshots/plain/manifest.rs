@@ -2,14 +2,13 @@
 //!
 //! The label with the layers would not do: it lacks the lower ones, and may be cut short.
 
-use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_host::input;
 use nydus_rafs::Algorithm;
+use nydus_registry::image::{Configuration, Descriptor, Manifest};
 use nydus_registry::registry::MAX_MANIFEST;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::stack::Layer;
@@ -19,54 +18,10 @@ use crate::repositories::chain;
 const GZIP: [&str; 2] =
     ["application/vnd.oci.image.layer.v1.tar+gzip", "application/vnd.docker.image.rootfs.diff.tar.gzip"];
 
-#[derive(Debug, Deserialize)]
-pub(super) struct Manifest {
-    config: Descriptor,
-    pub(super) layers: Vec<Descriptor>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Descriptor {
-    #[serde(default)]
-    pub(super) media_type: String,
-    pub(super) digest: String,
-    pub(super) size: u64,
-    urls: Option<Vec<String>>,
-    annotations: Option<HashMap<String, String>>,
-    pub(super) artifact_type: Option<String>,
-    pub(super) platform: Option<Platform>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct Platform {
-    pub(super) os: Option<String>,
-    pub(super) architecture: Option<String>,
-    pub(super) variant: Option<String>,
-    #[serde(rename = "os.features")]
-    pub(super) features: Option<Vec<String>>,
-}
-
-impl Descriptor {
-    pub(super) fn has_annotation(&self, key: &str) -> bool {
-        self.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(key))
-    }
-
-    fn is_plain(&self) -> bool {
-        GZIP.contains(&self.media_type.as_str())
-            && self.urls.as_ref().is_none_or(Vec::is_empty)
-            && ![labels::NYDUS_BLOB, labels::NYDUS_BOOTSTRAP].iter().any(|key| self.has_annotation(key))
-    }
-}
-
-#[derive(Deserialize)]
-struct Configuration {
-    rootfs: RootFs,
-}
-
-#[derive(Deserialize)]
-struct RootFs {
-    diff_ids: Vec<String>,
+fn is_plain(layer: &Descriptor) -> bool {
+    GZIP.contains(&layer.media_type.as_str())
+        && layer.urls.is_empty()
+        && [labels::NYDUS_BLOB, labels::NYDUS_BOOTSTRAP].iter().all(|key| layer.annotation(key).is_none())
 }
 
 #[derive(Debug)]
@@ -87,10 +42,12 @@ impl Pulled {
         let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
         let manifest: Manifest = document(store, &digest)?;
-        let diff_ids = document::<Configuration>(store, &manifest.config.digest)?.rootfs.diff_ids;
+        let config = manifest.config.context("its manifest names no configuration")?;
+        let diff_ids = document::<Configuration>(store, &config.digest)?.rootfs.diff_ids;
         ensure!(diff_ids.len() == manifest.layers.len(), "its manifest and its configuration differ in their layers");
         let layer = |(layer, diff_id): (&Descriptor, &String)| {
-            Ok(Layer { digest: hex(&layer.digest)?, size: layer.size, diff_id: hex(diff_id)?, claim: None })
+            let size = layer.size.context("its manifest lacks the size of a layer")?;
+            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: hex(diff_id)?, claim: None })
         };
         let layers: Vec<Layer> = manifest.layers.iter().zip(&diff_ids).map(layer).collect::<Result<_>>()?;
         let target = label(labels::TARGET)?;
@@ -100,12 +57,7 @@ impl Pulled {
             manifest.layers[position].digest == *label(labels::LAYER_DIGEST)?,
             "the layer is not that of its manifest"
         );
-        Ok(Self {
-            digest,
-            layers,
-            plain: manifest.layers.iter().take_while(|layer| layer.is_plain()).count(),
-            position,
-        })
+        Ok(Self { digest, layers, plain: manifest.layers.iter().take_while(|layer| is_plain(layer)).count(), position })
     }
 
     /// Returns the bytes that containerd would download of the lowest `count` layers.

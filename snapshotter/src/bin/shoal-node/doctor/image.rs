@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use nydus_host::text;
 use nydus_registry::Credential;
 use nydus_registry::http::Tls;
+use nydus_registry::image::{Descriptor, Manifest};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydus_snapshotter::auth::credentials::ResolvedCredential;
 use nydus_snapshotter::auth::keychain::Keychain;
@@ -15,7 +16,6 @@ use nydusd::config::Template;
 use super::{Findings, services};
 use crate::Node;
 use crate::containerd::Containerd;
-use crate::images::{Descriptor, Manifest};
 
 pub(super) async fn check(
     found: &mut Findings,
@@ -188,8 +188,7 @@ struct Selected {
 
 /// Whether an index marks an entry as a Nydus image, in the current or the older way.
 fn is_nydus(entry: &Descriptor) -> bool {
-    let mut features = entry.platform.iter().flat_map(|platform| &platform.features);
-    entry.artifact_type.contains("vnd.nydus.") || features.any(|feature| feature == "nydus.remoteimage.v1")
+    entry.artifact_type.contains("vnd.nydus.") || entry.features().any(|feature| feature == "nydus.remoteimage.v1")
 }
 
 fn architecture() -> &'static str {
