@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nydus_host::space::Size;
 use serde::{Deserialize, Deserializer};
 
 /// Deserializes a duration such as `500ms`, `10s` or `1h30m`.
@@ -14,28 +15,12 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D
 /// Deserializes a size, in all the spellings that `quota` takes.
 pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let text = String::deserialize(from)?;
-    let size = parse_size(&text).or_else(|| text.parse().ok().map(|nydus_host::space::Size(bytes)| bytes));
-    size.ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
+    parse_size(&text).ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
 }
 
-/// Parses `20GiB`, `512MiB`, `10GB`, plain bytes.
+/// Parses `20GiB`, `1.5Gi`, `10GB`, plain bytes.
 pub fn parse_size(text: &str) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().ok()?;
-    let factor: u64 = match unit.trim() {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        "kB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        _ => return None,
-    };
-    number.checked_mul(factor)
+    text.parse().ok().map(|Size(bytes)| bytes)
 }
 
 #[cfg(test)]
@@ -60,6 +45,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn released_sizes_keep_their_value(
+            number in prop_oneof![0..100_u64, any::<u64>()],
+            (unit, factor) in prop::sample::select(vec![
+                ("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40),
+                ("kB", 1_000), ("MB", 1_000_000), ("GB", 1_000_000_000), ("TB", 1_000_000_000_000),
+            ]),
+            (zeros, inner, trailing) in ("0{0,50}", r"\s{0,2}", r"\s{0,2}"),
+        ) {
+            prop_assert_eq!(parse_size(&format!("{zeros}{number}{inner}{unit}{trailing}")), number.checked_mul(factor));
+        }
+
         #[test]
         fn released_durations_keep_their_value(
             number in prop_oneof![0..100_u64, 0..1_u64 << 32],
