@@ -113,7 +113,7 @@ impl ApiError {
     fn mount(error: &DaemonError) -> Self {
         let mut text = error.to_string();
         // Upstream's clients may match the quotes and the stray backtick.
-        if text.starts_with("RAFS failed to handle request") {
+        if matches!(error, DaemonError::Instance(_) | DaemonError::Verification { .. }) {
             text.push('`');
         }
         let status = match error {

@@ -56,7 +56,28 @@ struct Evictor {
     /// Since when other daemons are asked without enough effect.
     waiting_since: Option<Instant>,
     /// The warnings that are not repeated until the pressure has ended, and when each last applied.
-    warned: HashMap<&'static str, Instant>,
+    warned: HashMap<Warning, Instant>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Warning {
+    Unmeasured,
+    Quota,
+    Disk,
+    Kept,
+}
+
+impl Warning {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Unmeasured => "cannot measure the cache, so nothing is evicted: check its directory and its disk",
+            Self::Quota => "images in use exceed the cache's quota; evicted chunks are fetched again: raise the quota",
+            Self::Disk => {
+                "disk nearly full; evicting chunks of images in use, which are fetched again: free some space"
+            }
+            Self::Kept => "the cache is over its limit and keeps blobs that it cannot evict; new chunks are not cached",
+        }
+    }
 }
 
 /// The state of the directory, and what follows from it.
@@ -170,7 +191,7 @@ impl Evictor {
         let peers = lock.as_ref().and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
         let (peers, written, disk) = (peers.unwrap_or_default(), room.written(), disk_of(&self.path));
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
-            self.warn_once("cannot measure the cache, so nothing is evicted: check its directory and its disk", &error);
+            self.warn_once(Warning::Unmeasured, &error);
             Inventory { used: room.observe(disk).0, ..Inventory::default() }
         });
         let used = inventory.used;
@@ -199,7 +220,7 @@ impl Evictor {
         }
         if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
             // One eviction can take a small cache below half, so that alone is no end of the pressure.
-            self.warned.retain(|warning, at| warning.starts_with("cannot measure") || at.elapsed() < MAX_BACKOFF);
+            self.warned.retain(|warning, at| *warning == Warning::Unmeasured || at.elapsed() < MAX_BACKOFF);
         }
         Survey { measured, plan, holdings, peers }
     }
@@ -251,28 +272,19 @@ impl Evictor {
             Size(disk.size)
         );
         if in_use > 0 && limits.quota == Some(limits.budget(disk, measured.used).hard) && !request.no_space {
-            self.warn_once(
-                "images in use exceed the cache's quota; evicted chunks are fetched again: raise the quota",
-                &sizes,
-            );
+            self.warn_once(Warning::Quota, &sizes);
         } else if in_use > 0 {
-            self.warn_once(
-                "disk nearly full; evicting chunks of images in use, which are fetched again: free some space",
-                &sizes,
-            );
+            self.warn_once(Warning::Disk, &sizes);
         }
         if let Some((blob, why)) = kept.first_key_value().filter(|_| freed < own.min(plan.any)) {
-            self.warn_once(
-                "the cache is over its limit and keeps blobs that it cannot evict; new chunks are not cached",
-                &format!("{blob}: {why}"),
-            );
+            self.warn_once(Warning::Kept, &format!("{blob}: {why}"));
         }
         freed
     }
 
-    fn warn_once(&mut self, warning: &'static str, detail: &dyn std::fmt::Display) {
+    fn warn_once(&mut self, warning: Warning, detail: &dyn std::fmt::Display) {
         if self.warned.insert(warning, Instant::now()).is_none() {
-            tracing::warn!(dir = %self.path.display(), %detail, "{warning}");
+            tracing::warn!(dir = %self.path.display(), %detail, "{}", warning.text());
         }
     }
 }

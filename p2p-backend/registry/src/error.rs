@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nydus_rafs::BlobId;
 
+use crate::config::BackendKind;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
@@ -15,7 +16,8 @@ pub(crate) const STORE_DENIED: &str = "; check the access key (`access_key_id`, 
     and that it may list the bucket and access its objects";
 const STORE_MISSING: &str = "; check the bucket and the prefix, and whether the image was converted into this store";
 
-fn by_place<T>(place: &str, registry: T, store: T) -> T {
+/// Chooses the wording of a message, and nothing else.
+fn by_place(place: &str, registry: &'static str, store: &'static str) -> &'static str {
     if place.starts_with(REGISTRY) { registry } else { store }
 }
 
@@ -132,8 +134,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    pub(crate) fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
-        let advice = by_place::<fn(&RegistryError) -> &'static str>(&place, advice, store_advice);
+    pub(crate) fn into_error(self, kind: BackendKind, place: String, blob: BlobId, after: Duration) -> SourceError {
+        let advice = if kind == BackendKind::Registry { advice } else { store_advice };
         match self {
             Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
             Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },

@@ -29,6 +29,9 @@ pub(crate) enum Error {
     Busy(String),
     #[error("{0}")]
     Unavailable(String),
+    /// The bytes do not match their digest.
+    #[error("{0}")]
+    Mismatch(String),
 }
 
 impl Error {
@@ -52,7 +55,7 @@ impl Error {
             Self::Changed(_) => StatusCode::PRECONDITION_FAILED,
             Self::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
             Self::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
-            Self::Unavailable(_) => StatusCode::BAD_GATEWAY,
+            Self::Unavailable(_) | Self::Mismatch(_) => StatusCode::BAD_GATEWAY,
         }
     }
 
@@ -66,7 +69,8 @@ impl Error {
             | Self::Missing(text)
             | Self::NoRoom(text)
             | Self::Busy(text)
-            | Self::Unavailable(text) => *text = format!("{thing}: {text}"),
+            | Self::Unavailable(text)
+            | Self::Mismatch(text) => *text = format!("{thing}: {text}"),
         }
         self
     }
@@ -87,6 +91,11 @@ impl From<sources::Failure> for Error {
 
 impl From<proxy::failure::Failure> for Error {
     fn from(failure: proxy::failure::Failure) -> Self {
+        if let proxy::failure::Failure::Upstream(error) = &failure
+            && let UpstreamError::Mismatch { .. } = **error
+        {
+            return Self::Mismatch(failure.to_string());
+        }
         Self::of_status(failure.status(), failure.to_string())
     }
 }

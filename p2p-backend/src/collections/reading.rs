@@ -243,7 +243,7 @@ impl Reader {
             };
             match self.read(&pin, &context, take).await {
                 Ok(()) => return Ok(sums),
-                Err(Error::Unavailable(error))
+                Err(Error::Unavailable(error) | Error::Mismatch(error))
                     if read + PIECE >= file.size.min(2 * PIECE) && tries.next().is_some() =>
                 {
                     tracing::debug!(path = file.path, error, "reading a file of a collection again");
@@ -310,7 +310,7 @@ fn has_no_origin(file: &File) -> bool {
 /// What was put has no origin to speak of.
 fn explain(file: &File, error: Error) -> Error {
     match error {
-        Error::Unavailable(why) if has_no_origin(file) && !why.contains("digest mismatch") => {
+        Error::Unavailable(_) if has_no_origin(file) => {
             Error::Unavailable("no node that holds it answers: it was removed, or its replicas are down".into())
         }
         other => other,

@@ -36,6 +36,9 @@ pub(crate) enum UpstreamError {
     /// A malformed or unexpected response.
     #[error("{by}: {reason}")]
     Invalid { by: String, reason: String },
+    /// All bytes have arrived, and are not the blob.
+    #[error("{by}: digest mismatch: the end is held back, and the next request fetches it again")]
+    Mismatch { by: String },
     #[error("{by}: response has no blob size")]
     Unsized { by: String },
     #[error(
@@ -97,6 +100,11 @@ impl UpstreamError {
     /// Whether it concerns the caller or the resource rather than the upstream's health.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused { .. })
+    }
+
+    /// Whether the upstream has answered with something that cannot be used.
+    pub(crate) fn is_invalid(&self) -> bool {
+        matches!(self, Self::Invalid { .. } | Self::Mismatch { .. })
     }
 
     /// Whether it is a timeout, which used up the caller's time.

@@ -202,7 +202,7 @@ impl Blobs {
         }
         let limit = if content.context.whole { self.upstreams.whole_blob() } else { self.headers_within };
         let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
-            if let UpstreamError::Invalid { .. } = *error {
+            if error.is_invalid() {
                 // The cached size may be wrong.
                 for caller in [content.context.access.caller, None] {
                     self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));

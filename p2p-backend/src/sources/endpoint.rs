@@ -404,7 +404,7 @@ pub(super) fn no_body() -> Body {
 }
 
 fn is_about_file(error: &UpstreamError) -> bool {
-    matches!(error, UpstreamError::Refused { .. } | UpstreamError::Invalid { .. })
+    error.is_refusal() || error.is_invalid()
 }
 
 /// Returns the response with a document.

@@ -223,16 +223,19 @@ impl BlobReader {
             }
         };
         let by = self.driver.upstreams.links().name(Upstream::Registry, self.context.registry());
-        let reason = match rejection {
+        let error = match rejection {
             None => return Ok(true),
-            Some(Rejection::Prefix) => "wrong bytes of this file were sent earlier; download it from its beginning",
+            Some(Rejection::Prefix) => UpstreamError::Invalid {
+                by: by.into(),
+                reason: "wrong bytes of this file were sent earlier; download it from its beginning".into(),
+            },
             Some(Rejection::Object) => {
                 tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
                 self.driver.checker().refute(&self.pin);
-                "digest mismatch: the end is held back, and the next request fetches it again"
+                UpstreamError::Mismatch { by: by.into() }
             }
         };
-        Err(Arc::new(UpstreamError::Invalid { by: by.into(), reason: reason.into() }))
+        Err(Arc::new(error))
     }
 
     /// Fetches the rest without reading it.

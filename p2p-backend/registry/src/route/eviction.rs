@@ -45,7 +45,9 @@ impl Route {
             Ok(Err(errors)) => errors.into_iter().flatten().next(),
             Err(_) => None,
         };
-        Err(error.unwrap_or_else(|| Failure::Deadline(None).into_error(self.place(), blob.clone(), CONFIRM_TIMEOUT)))
+        Err(error.unwrap_or_else(|| {
+            Failure::Deadline(None).into_error(self.backend_kind(), self.place(), blob.clone(), CONFIRM_TIMEOUT)
+        }))
     }
 
     async fn confirm_own(&self, blob: &BlobId, deadline: Instant) -> Result<(), SourceError> {
@@ -57,7 +59,7 @@ impl Route {
                 Err(failure) => failure,
             },
         };
-        Err(failure.into_error(self.place(), blob.clone(), CONFIRM_TIMEOUT))
+        Err(failure.into_error(self.backend_kind(), self.place(), blob.clone(), CONFIRM_TIMEOUT))
     }
 
     /// Returns the sorted stored ranges of `blob` that the first healthy mirror has on its disk; none if it does not say within 1 s.

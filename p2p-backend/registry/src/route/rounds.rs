@@ -39,7 +39,7 @@ impl Route {
         }
         let outcome = self.rounds(sources, blob, request, urgency, deadline).await;
         outcome.map_err(|failure| {
-            let error = failure.into_error(sources.place.to_string(), blob.clone(), began.elapsed());
+            let error = failure.into_error(sources.kind, sources.place.to_string(), blob.clone(), began.elapsed());
             self.log(blob, &error, urgency);
             error
         })
