@@ -285,7 +285,7 @@ running_hook() {
     -o jsonpath='{.items[0].spec.nodeName} {.items[0].status.containerStatuses[0].containerID}'
 }
 
-# The uninstall outlasts the container of its hook.
+# The snapshotter's root follows containerd's to another disk.
 scene_data_disk() {
   uninstalled
   on n3 'systemctl stop containerd; mkdir -p /mnt; cp -a /var/lib/containerd /mnt/data
@@ -299,14 +299,16 @@ scene_data_disk() {
   on n3 'sed -i 2d /etc/containerd/config.toml; systemctl restart containerd kubelet'
   cleaned
 }
+
+# The uninstall outlasts the container of its hook.
 scene_lost_hook() {
   local helm hook
   installed
-  # shoal-node waits for this lock, and the hook for shoal-node.
+  # The installer waits for this lock, and the hook for the installer.
   on n3 'systemd-run --quiet --unit hold flock /run sleep infinity'
   trap 'on n3 "! systemctl is-active --quiet hold || systemctl stop hold"' EXIT
   helm uninstall shoal -n shoal --timeout 10m & helm=$!
-  await says 'waiting for another shoal-node' on n3 'cat /run/shoal-chart.log'
+  await says 'waiting for another shoal-node' kubectl -n shoal logs -l app.kubernetes.io/component=node --ignore-errors
   await running_hook; hook=$(running_hook)
   await on "${hook% *}" "ctr -n k8s.io tasks kill --signal KILL ${hook##*/}"
   on n3 'systemctl stop hold'
