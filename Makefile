@@ -8,16 +8,17 @@ RELEASED := a148f01
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients build portable deb dist image demo test test-k8s test-all soak bench check clean
+.PHONY: help setup clients build portable deb dist image demo quick test test-k8s test-all soak bench check clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
+	@echo 'make quick     lints and tests of the crates that differ from the last commit, or from SINCE=COMMIT'
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
-	@echo 'make check     the quick look before a push: format, lints, documents'
+	@echo 'make check     format, lints, documents, licenses, each crate alone, and the released API'
 	@echo 'make build     release binaries in $(TARGET)/release'
 	@echo 'make deb       Debian package in $(TARGET)/dist'
 	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
@@ -51,17 +52,16 @@ demo:
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
 	$(TARGET)/demo/shoal-demo
 
-# One pass: our own crates are linted while they are built. Most tests wait for other programs, so there are two for each processor;
-# generated ones are the same in every run.
-test: export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
-test: export PROPTEST_RNG_SEED ?= 1
-# A panic names its line all the same, and a tenth of the compile time is saved.
-test test-k8s test-all: export CARGO_PROFILE_DEV_DEBUG ?= false
-test test-all: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients/helm/bin
+quick test test-all: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients/helm/bin
+
+quick: clients
+	cargo fmt --all -- --check
+	tests/run.py --since $(or $(SINCE),HEAD)
+
+# Clippy runs within the build: see tests/lint.sh.
 test: clients
 	cargo fmt --all -- --check
-	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/lint.sh' cargo test --workspace --locked --tests
-	tests/alone.sh
+	tests/run.py
 
 # Scenes and variables: see the top of the script.
 test-k8s: setup
@@ -80,10 +80,11 @@ bench: clients
 	$(TARGET)/release/shoal-bench
 
 # cargo-semver-checks would otherwise compile the dependencies anew for each crate.
-check: SEMVER := CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
+check: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
 check:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --lib --bins --tests -- -D warnings
+	tests/alone.sh
 	cargo test --workspace --doc
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 	@if command -v cargo-deny >/dev/null; then cargo deny check; else echo 'cargo-deny is not installed: skipped'; fi

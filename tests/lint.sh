@@ -1,4 +1,11 @@
 #!/usr/bin/env bash
-# The rustc wrapper of `make test`: compiles the workspace's crates with clippy, and denies warnings.
-# (Not `sh`: dash drops variables such as CARGO_BIN_EXE_nydus-image.)
-exec clippy-driver "$@" -D warnings
+# Cargo's wrapper for the workspace's crates. Debug builds are compiled with clippy, so that linting takes no second pass. Other builds
+# are not, because clippy turns optimizations off. (Not `sh`: dash drops variables such as CARGO_BIN_EXE_nydus-image.)
+previous=
+for argument; do
+  if [[ $previous = --out-dir && $argument =~ /debug/(deps|build/[^/]+)$ ]] && clippy-driver --version &>/dev/null; then
+    exec clippy-driver "$@"
+  fi
+  previous=$argument
+done
+exec "$@"

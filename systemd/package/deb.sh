@@ -8,7 +8,7 @@ PATH=$tools/bin:$PATH
 # The system's xz compresses, so an unoptimized build is fast enough. Two installations at once would take each other's program.
 mkdir -p "$tools"
 command -v cargo-deb >/dev/null ||
-  flock "$tools" env -u RUSTC_WORKSPACE_WRAPPER cargo install --debug --locked --no-default-features --root "$tools" --target-dir "$tools/build" cargo-deb@3.8.0
+  flock "$tools" cargo install --debug --locked --no-default-features --root "$tools" --target-dir "$tools/build" cargo-deb@3.8.0
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -17,7 +17,7 @@ all=(install rollout private convert pods upgrade reboot crash values wrong_valu
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
-  RUSTC_WORKSPACE_WRAPPER=$PWD/tests/lint.sh cargo build --workspace --locked --bins
+  cargo build --workspace --locked --bins
   SHOAL_PROGRAMS=${CARGO_TARGET_DIR:-target}/debug
 fi
 SHOAL_PROGRAMS=$(realpath "$SHOAL_PROGRAMS")
