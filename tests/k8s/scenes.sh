@@ -214,7 +214,12 @@ scene_collection() {
 
 pressure_is() { same "$1" "$(kubectl get node n3 -o jsonpath='{.status.conditions[?(@.type == "DiskPressure")].status}')"; }
 # leave_free PERCENT: fills the disk of n3.
-leave_free() { on n3 "read -r size free < <(df -B1 --output=size,avail / | sed 1d); fallocate -l \$((free - size * $1 / 100)) /filler"; }
+leave_free() {
+  on n3 "touch /filler; read -r size free < <(df -B1 --output=size,avail / | sed 1d)
+    fallocate -l \$((\$(stat -c %s /filler) + free - size * $1 / 100)) /filler"
+}
+# Also takes what the caches give back. They do so within a second, and may have enough to end the shortage before kubelet looks.
+fill_to_pressure() { leave_free 5 && pressure_is True; }
 
 # The caches give way before kubelet evicts, and a node that another program has filled recovers.
 scene_pressure() {
@@ -226,8 +231,7 @@ scene_pressure() {
   pressure_is False
   same 'Running 0' "$(kubectl get pod large -o jsonpath='{.status.phase} {.status.containerStatuses[0].restartCount}')"
   on n3 'rm /filler'
-  leave_free 5
-  await pressure_is True
+  await fill_to_pressure
   on n3 'rm /filler'
   await pressure_is False
   kubectl delete deployments,pods --all
