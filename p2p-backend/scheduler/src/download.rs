@@ -160,6 +160,10 @@ impl Attempts {
     pub(crate) fn back_off(&mut self, peer: Peer, backoff: Backoff) {
         self.backoff.insert(peer, backoff);
     }
+
+    pub(crate) fn end_backoff(&mut self, peer: &Peer) {
+        self.backoff.remove(peer);
+    }
 }
 
 /// The clock of the registry fallback.

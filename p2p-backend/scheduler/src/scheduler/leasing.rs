@@ -77,6 +77,10 @@ impl Scheduler {
     }
 
     fn grant_lease(&mut self, id: IncomingId, scope: Scope, mask: Mask) {
+        // The search for replicas may have asked this peer in vain a moment ago. From now on it is the one source.
+        for at in scope.places(mask) {
+            self.downloads.update(at, |download| download.attempts.end_backoff(&scope.peer));
+        }
         self.directory.lease(&mut self.cx, scope, mask);
         self.cx.answer(id, Frame::Lease { mask });
     }

@@ -108,6 +108,31 @@ fn lease_moves_on_after_registry_denial() {
 }
 
 #[test]
+fn lease_holder_is_asked_despite_earlier_miss() {
+    let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
+    scheduler.step(at(90_000), view(&[other(1), other(2)]));
+    until(&mut scheduler, at(100_000));
+    let group = (0..).find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP))).unwrap();
+    let mask = Mask::of(0);
+    let request = PieceRequest { mask, ..request(OBJECT, ORIGIN, group, RequestMode::NoReferral, Urgency::Demand) };
+
+    let first = scheduler.step(at(100_000), asked(other(2), 1, request.clone()));
+    let (outgoing, probed, _) = asks(&first).remove(0);
+    assert_eq!(probed, other(1));
+    scheduler.step(at(100_001), Event::Framed { outgoing, frame: Frame::Gone { mask: Mask::ALL } });
+    scheduler.step(at(100_002), asked(other(1), 2, PieceRequest { can_read: true, ..request }));
+    let mut commands = scheduler.step(at(100_003), Event::ReadEnded { reading: reading(&first), end: ReadEnd::Denied });
+    assert!(commands.iter().any(|command| matches!(command, Command::Answer { frame: Frame::Lease { .. }, .. })));
+
+    let updates = vec![HolderUpdate { object: OBJECT, group, have: mask, reading: Mask::NONE, all: false }];
+    commands.extend(
+        scheduler.step(at(100_030), Event::Reported { from: other(1), report: Report { backlog: 0, updates } }),
+    );
+    commands.extend(until(&mut scheduler, at(100_060)));
+    assert!(asks(&commands).iter().any(|(_, to, request)| *to == other(1) && request.mode == RequestMode::Holder));
+}
+
+#[test]
 fn proof_mode_ignores_peer_public_notice() {
     let mut scheduler = new_scheduler(Config { trust: Trust::Proof, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
