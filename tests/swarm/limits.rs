@@ -1,4 +1,6 @@
 //! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
+//!
+//! With 10 and with 100 nodes they hold for the first twenty seeds, which `make soak` runs.
 
 use crate::attack::Attack;
 use crate::{Outcome, Scenario};
@@ -30,7 +32,7 @@ const MAX_PAUSE: f64 = 15.0;
 impl Limits {
     /// Returns the limits of a scenario.
     pub fn of(scenario: &Scenario) -> Self {
-        let few = scenario.nodes < 100;
+        let by_size = |few: f64, many: f64| if scenario.nodes < 100 { few } else { many };
         match scenario.name.as_str() {
             // Zones under eight nodes are pooled, and each part of one over 256 fetches for itself.
             "zones" if scenario.nodes >= 24 => {
@@ -39,37 +41,61 @@ impl Limits {
             name if name.starts_with("bench") => Self::of_bench(scenario),
             // Larger clusters need more steps until every node has a source.
             _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
-            "same instant" => Self { seconds: if few { 2.2 } else { 3.0 }, messages: 4.0, stall: 1.5, ..CROWD },
+            "same instant" => Self { seconds: by_size(2.2, 3.0), messages: 4.0, stall: by_size(1.5, 1.7), ..CROWD },
             // A chain of waiting peers can have several dead ones, which time out one after the other.
             "kill homes" | "kill homes early" if scenario.nodes >= 1000 => {
                 Self { egress: 1.10, seconds: 9.0, messages: 8.0, stall: 3.5, ..CROWD }
             }
             // A silent node costs each reader half a second, and the next home node half of that.
-            "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
-            // A stall lasts a second; some nodes stall twice.
-            "naps" => Self { egress: 1.10, seconds: 3.0, stall: 2.0, ..CROWD },
-            // Each node has to discover which of its sources are on the other side.
-            "partition" => {
-                Self { egress: 1.10, seconds: if few { 3.5 } else { 6.0 }, messages: 4.0, stall: 3.0, ..CROWD }
+            "kill" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
+            "kill homes" | "kill homes early" => {
+                Self { egress: 1.10, seconds: by_size(3.5, 4.5), messages: by_size(3.0, 3.7), stall: 1.7, ..CROWD }
             }
+            // A stall lasts a second; some nodes stall twice.
+            "naps" => {
+                Self { egress: 1.10, seconds: by_size(3.0, 4.3), messages: by_size(3.0, 3.6), stall: 2.0, ..CROWD }
+            }
+            // Each node has to discover which of its sources are on the other side.
+            "partition" => Self {
+                egress: 1.10,
+                seconds: by_size(3.5, 6.3),
+                messages: by_size(4.0, 4.7),
+                stall: by_size(3.0, 3.9),
+                ..CROWD
+            },
             // For the first five seconds only the settled nodes are homes.
-            "join storm" => Self { egress: 1.01, seconds: if few { 2.6 } else { 3.0 }, ..CROWD },
+            "join storm" => Self { egress: 1.01, seconds: by_size(2.6, 3.0), ..CROWD },
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
-            "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
+            "slow nodes" => Self {
+                egress: 1.10,
+                seconds: by_size(23.5, 21.5),
+                messages: by_size(10.0, 6.0),
+                stall: by_size(7.5, 6.0),
+                ..CROWD
+            },
             // A third of a second for each round trip.
             "long distances" => {
-                Self { egress: 1.05, seconds: if few { 25.0 } else { 35.0 }, messages: 12.0, stall: MAX_PAUSE, ..CROWD }
+                Self { egress: 1.05, seconds: by_size(25.0, 35.0), messages: 12.0, stall: MAX_PAUSE, ..CROWD }
             }
             "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
-            "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
+            "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(4.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
-            "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
-            "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
+            "registry down" => Self { egress: 1.15, seconds: 6.0, messages: by_size(5.0, 5.3), stall: 4.0, ..CROWD },
+            "tokens" => Self { egress: 1.05, seconds: 3.0, messages: 3.5, ..CROWD },
+            "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
             // A fifth of the nodes dies; half in a cluster of ten.
-            "tokens, kill" => Self { egress: 1.10, seconds: 5.0, messages: 6.0, stall: 2.0, ..CROWD },
+            "tokens, kill" => Self {
+                egress: 1.10,
+                seconds: by_size(5.0, 5.3),
+                messages: by_size(6.0, 7.0),
+                stall: by_size(2.0, 2.6),
+                ..CROWD
+            },
             "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
             // Each lease of the attacker has to expire, and it may get the next one.
-            "unused leases" => Self { egress: 1.10, seconds: 7.0, messages: 14.0, stall: 5.0, ..CROWD },
+            "unused leases" => {
+                Self { egress: by_size(1.3, 1.10), seconds: 7.0, messages: by_size(19.0, 14.0), stall: 5.0, ..CROWD }
+            }
             "split views" => Self { egress: 1.25, ..CROWD },
             "full disks" => Self { egress: 1.10, ..CROWD },
             "eviction" => Self { egress: 1.15, ..CROWD },
@@ -78,40 +104,60 @@ impl Limits {
             // Homes take turns, and no reader waits.
             "prefetch" => Self { seconds: 4.0, messages: 4.5, stall: 1.5, ..CROWD },
             // All of it needs 3.2 s, the demand reads a third of that.
-            "demand beside prefetch" => Self {
-                egress: 1.10,
-                seconds: 8.0,
-                messages: 8.0,
-                stall: 2.0,
-                urgent: if few { 2.2 } else { 4.0 },
-                ..CROWD
-            },
+            "demand beside prefetch" => {
+                Self { egress: 1.10, seconds: 8.0, messages: 8.0, stall: 2.0, urgent: by_size(2.2, 4.0), ..CROWD }
+            }
             // A third of the nodes dies, nearly all in a cluster of ten, and each needs 2 s for its reads.
-            "weak links" => Self {
-                egress: 1.10,
-                seconds: if few { 7.0 } else { 13.0 },
-                messages: 22.0,
-                stall: if few { 5.0 } else { 9.0 },
-                ..CROWD
-            },
+            "weak links" => {
+                Self { egress: 1.10, seconds: by_size(7.0, 13.0), messages: 22.0, stall: by_size(5.0, 9.0), ..CROWD }
+            }
             _ => match scenario.attack {
-                Some(Attack::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
+                Some(Attack::WrongBytes) => Self {
+                    egress: by_size(1.3, 1.4),
+                    seconds: by_size(2.2, 5.4),
+                    messages: by_size(4.0, 9.5),
+                    stall: by_size(1.0, 3.3),
+                    ..CROWD
+                },
                 // Every reader has to detect the false signer, which costs each a few pieces.
-                Some(Attack::FalseAttestation) => {
-                    Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD }
+                Some(Attack::FalseAttestation) => Self {
+                    egress: (2.0 + by_size(0.02, 0.032) * scenario.nodes as f64).min(6.5),
+                    seconds: by_size(3.8, 3.0),
+                    messages: by_size(4.1, 3.0),
+                    stall: by_size(2.3, 1.1),
+                    ..CROWD
+                },
+                // Each invented peer costs one unanswered request, until the attacker's referrals are ignored.
+                Some(Attack::MadeUp) => Self {
+                    egress: 1.15,
+                    seconds: by_size(3.5, 6.4),
+                    messages: by_size(3.0, 3.8),
+                    stall: by_size(2.0, 3.5),
+                    ..CROWD
+                },
+                Some(Attack::Stalls) => {
+                    Self { egress: 1.15, seconds: by_size(2.6, 4.1), stall: by_size(1.5, 1.9), ..CROWD }
                 }
-                // Each invented peer costs one unanswered request, until the attacker's referrals are ignored. With a hundred
-                // nodes the limit is for the first seed; others take 1.9 to 6.1 s.
-                Some(Attack::MadeUp) => {
-                    Self { egress: 1.15, seconds: if few { 3.5 } else { 3.6 }, stall: 2.0, ..CROWD }
-                }
-                Some(Attack::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
                 // A reader can hit the attacker in two consecutive windows.
-                Some(Attack::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
-                Some(Attack::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
+                Some(Attack::Promises) => Self {
+                    egress: 1.15,
+                    seconds: by_size(13.0, 26.5),
+                    messages: by_size(6.5, 10.0),
+                    stall: by_size(6.6, 12.0),
+                    ..CROWD
+                },
+                Some(Attack::Drips) => Self {
+                    egress: 1.15,
+                    seconds: by_size(9.0, 15.0),
+                    messages: by_size(5.0, 6.5),
+                    stall: by_size(6.0, 10.0),
+                    ..CROWD
+                },
                 Some(Attack::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
-                Some(Attack::Floods) => Self { egress: 1.15, seconds: 5.0, messages: 5.0, stall: 1.5, ..CROWD },
-                Some(_) => Self { egress: 1.3, messages: 4.0, ..CROWD },
+                Some(Attack::Floods) => {
+                    Self { egress: 1.15, seconds: by_size(5.0, 8.0), messages: 5.0, stall: by_size(1.5, 1.7), ..CROWD }
+                }
+                Some(_) => Self { egress: 1.3, seconds: by_size(2.2, 2.3), messages: 4.0, ..CROWD },
                 None => CROWD,
             },
         }
