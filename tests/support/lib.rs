@@ -2,7 +2,10 @@
 
 pub mod disk;
 pub mod layers;
+pub mod metrics;
+pub mod mirror;
 pub mod needs;
+pub mod process;
 pub mod sources;
 pub mod stores;
 pub mod wait;

@@ -64,6 +64,17 @@ pub async fn until_async<O: Outcome>(what: &str, mut condition: impl AsyncFnMut(
     }
 }
 
+/// Like [`until`] with pauses that do not grow: for a cheap condition that is timed, or holds only briefly.
+pub fn promptly<O: Outcome>(what: &str, mut condition: impl FnMut() -> O) -> Result<O::Found> {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = condition().found()? {
+            return Ok(found);
+        }
+        std::thread::sleep(pause(what, start)?.min(MIN_PAUSE));
+    }
+}
+
 /// Pauses grow with the wait, since many conditions start a process.
 fn pause(what: &str, start: Instant) -> Result<Duration> {
     let waited = start.elapsed();
