@@ -6,13 +6,9 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, umount2};
-
-/// How long a killed program may keep the disk busy.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An ext4 in a file, mounted until dropped. It becomes read-only on file system errors.
 #[derive(Debug)]
@@ -121,15 +117,10 @@ impl Disk {
     }
 
     fn detach(&self) -> Result<()> {
-        let begin = Instant::now();
-        while let Err(error) = umount2(&self.at, MntFlags::empty()) {
-            // A killed program may still be exiting.
-            if begin.elapsed() > UNMOUNT_TIMEOUT {
-                bail!("{} cannot be unmounted: {error}", self.at.display());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+        // A killed program may still be exiting.
+        crate::wait::until_ok(&format!("the unmount of {}", self.at.display()), || {
+            Ok(umount2(&self.at, MntFlags::empty())?)
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 /// Turns a hang into a failure. No healthy run comes near it, however busy the machine is.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -43,14 +43,13 @@ impl<O: Outcome> Outcome for Result<O> {
 }
 
 /// Polls `condition` until it holds. `what` completes the message "gave up waiting for …".
-pub fn until<O: Outcome>(what: &str, mut condition: impl FnMut() -> O) -> Result<O::Found> {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = condition().found()? {
-            return Ok(found);
-        }
-        std::thread::sleep(pause(what, start)?);
-    }
+pub fn until<O: Outcome>(what: &str, condition: impl FnMut() -> O) -> Result<O::Found> {
+    poll(what, PATIENCE, MAX_PAUSE, condition)
+}
+
+/// Like [`until`], for an event that takes minutes by design.
+pub fn within<O: Outcome>(limit: Duration, what: &str, condition: impl FnMut() -> O) -> Result<O::Found> {
+    poll(what, limit, MAX_PAUSE, condition)
 }
 
 /// Like [`until`], and lets the runtime's other tasks run meanwhile.
@@ -60,24 +59,45 @@ pub async fn until_async<O: Outcome>(what: &str, mut condition: impl AsyncFnMut(
         if let Some(found) = condition().await.found()? {
             return Ok(found);
         }
-        tokio::time::sleep(pause(what, start)?).await;
+        tokio::time::sleep(pause(what, start, PATIENCE)?).await;
     }
 }
 
 /// Like [`until`] with pauses that do not grow: for a cheap condition that is timed, or holds only briefly.
-pub fn promptly<O: Outcome>(what: &str, mut condition: impl FnMut() -> O) -> Result<O::Found> {
+pub fn promptly<O: Outcome>(what: &str, condition: impl FnMut() -> O) -> Result<O::Found> {
+    poll(what, PATIENCE, MIN_PAUSE, condition)
+}
+
+/// Polls `probe` until it succeeds. Giving up reports its last error.
+pub fn until_ok<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut last = String::new();
+    until(what, || probe().map_err(|error| last = format!("{error:#}")).ok()).context(last)
+}
+
+/// Like [`until_ok`], and lets the runtime's other tasks run meanwhile.
+pub async fn until_ok_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let mut last = String::new();
+    until_async(what, async || probe().await.map_err(|error| last = format!("{error:#}")).ok()).await.context(last)
+}
+
+fn poll<O: Outcome>(
+    what: &str,
+    limit: Duration,
+    max_pause: Duration,
+    mut condition: impl FnMut() -> O,
+) -> Result<O::Found> {
     let start = Instant::now();
     loop {
         if let Some(found) = condition().found()? {
             return Ok(found);
         }
-        std::thread::sleep(pause(what, start)?.min(MIN_PAUSE));
+        std::thread::sleep(pause(what, start, limit)?.min(max_pause));
     }
 }
 
 /// Pauses grow with the wait, since many conditions start a process.
-fn pause(what: &str, start: Instant) -> Result<Duration> {
+fn pause(what: &str, start: Instant, limit: Duration) -> Result<Duration> {
     let waited = start.elapsed();
-    ensure!(waited < PATIENCE, "gave up waiting for {what} after {PATIENCE:?}");
+    ensure!(waited < limit, "gave up waiting for {what} after {limit:?}");
     Ok((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE))
 }

@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
@@ -124,16 +123,8 @@ impl Seaweed {
     }
 
     fn wait_until(&self, done: impl Fn() -> bool) -> Result<()> {
-        let began = Instant::now();
-        while !done() {
-            ensure!(
-                began.elapsed().as_secs() < 120,
-                "no progress: {}",
-                fs::read_to_string(self.dir.path().join("log"))?
-            );
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        Ok(())
+        let log = || fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
+        crate::wait::until("SeaweedFS", done).map_err(|error| error.context(log()))
     }
 }
 
