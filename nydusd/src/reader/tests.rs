@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, Chunk, ChunkIndex, ChunkTable, Compressor, Digest, codec};
+use nydus_test_support::wait;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::{BlobReader, Options, Store};
@@ -152,7 +153,7 @@ struct Fixture {
 }
 
 fn exact() -> Options {
-    Options { readahead: 0, amplify: 0, deadline: Duration::from_secs(20) }
+    Options { readahead: 0, amplify: 0, deadline: wait::PATIENCE }
 }
 
 impl Fixture {
@@ -194,25 +195,14 @@ impl Fixture {
 
     /// Exits without sealing the cache.
     fn kill(mut self, blobs: Vec<Arc<BlobReader>>) {
-        self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
+        self.runtime.take().unwrap().shutdown_timeout(wait::PATIENCE);
         drop(blobs);
     }
 
     /// Exits cleanly.
     fn end(mut self, blobs: Vec<Arc<BlobReader>>) {
         self.store.close();
-        self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
+        self.runtime.take().unwrap().shutdown_timeout(wait::PATIENCE);
         drop(blobs);
     }
-}
-
-/// Polls until `done`; panics after a minute.
-fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    for _ in 0..12_000 {
-        if done() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    panic!("timed out waiting until {what}");
 }

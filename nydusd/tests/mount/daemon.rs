@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use nydusd::api::Client;
 use serde_json::{Value, json};
 
@@ -21,14 +22,6 @@ pub(crate) fn has_programs(programs: &[&str]) -> bool {
 
 /// Half the default read deadline: an operation that takes less has not waited for an unresponsive backend.
 pub(crate) const HALF_DEADLINE: Duration = Duration::from_secs(30);
-
-pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !done() {
-        assert!(began.elapsed() < Duration::from_secs(60), "waited 60 s for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
 
 /// The directory of one daemon: mountpoint, cache, socket and log.
 pub(crate) struct Sandbox(pub(crate) tempfile::TempDir);
@@ -78,7 +71,8 @@ impl Sandbox {
     }
 
     pub(crate) fn wait_for_api(&self) {
-        wait_for("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok());
+        wait::until("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok())
+            .unwrap();
     }
 
     pub(crate) fn spawn(&self, more: &[&str]) -> Daemon<'_> {
@@ -156,10 +150,11 @@ impl Daemon<'_> {
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let mut status = None;
-        wait_for("the end of nydusd", || {
+        wait::until("the end of nydusd", || {
             status = self.child.try_wait().unwrap();
             status.is_some()
-        });
+        })
+        .unwrap();
         status.unwrap()
     }
 

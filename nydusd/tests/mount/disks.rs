@@ -305,6 +305,7 @@ fn clock_jump_fails_no_read() {
         std::fs::write(&clock, jump).unwrap();
         std::fs::read(path).unwrap();
         fixture.registry.set(Behavior::Stall);
+        // Time is the subject: nydusd's timers run on the changed clock.
         std::thread::sleep(Duration::from_millis(300));
         fixture.registry.set(Behavior::Serve);
         std::fs::read(path).unwrap();

@@ -7,12 +7,13 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use nydus_registry::space::Limits;
 use nydus_test_support::disk::Disk;
+use nydus_test_support::wait;
 use nydusd::api::Client;
 use nydusd::api::cache::{CacheChange, DirectoryReport, Prune, Verify};
 use nydusd::failover::HolderClient;
 use serde_json::{Value, json};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::disk::drop_pages_below;
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
@@ -71,7 +72,7 @@ fn limits_and_use_survive_failover() {
         ..CacheChange::default()
     }))
     .unwrap();
-    wait_for("the warning", || sandbox.log().contains("keeps blobs that it cannot evict"));
+    wait::until("the warning", || sandbox.log().contains("keeps blobs that it cannot evict")).unwrap();
     kill_and_wait(&holder);
     let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
     assert!(
@@ -80,7 +81,7 @@ fn limits_and_use_survive_failover() {
     );
     check(&sandbox.mnt().join("1"));
     registry.start();
-    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     check(&sandbox.mnt().join("1"));
     let after = report(&client);
     assert!(after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1), "{after:?}");
@@ -121,7 +122,7 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
             .arg(env!("CARGO_BIN_EXE_nydusd"));
         let file = sandbox.path("config.json");
         sandbox.spawn_as(strace, &["-B", bootstrap.to_str().unwrap(), "-C", file.to_str().unwrap()]).wait();
-        wait_for("the trace", || sandbox.calls(call) > 0);
+        wait::until("the trace", || sandbox.calls(call) > 0).unwrap();
         let calls = std::fs::read_to_string(sandbox.path("calls")).unwrap();
         assert!(
             calls
@@ -159,7 +160,7 @@ fn released_cache_is_evicted_and_rolled_back() {
     let daemon = sandbox.start_with(&bootstrap, &with_quota(&config));
     check(&sandbox.mnt());
     registry.start();
-    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     stop(daemon);
     let (_daemon, before) = (sandbox.start_as(Command::new(&released), &bootstrap, &config), registry.lengths().len());
     check(&sandbox.mnt());

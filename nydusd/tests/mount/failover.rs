@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::reader;
 use super::registry::{Behavior, TestRegistry};
@@ -45,7 +46,7 @@ pub(crate) fn mount(daemon: &Daemon<'_>, mountpoint: &str, config: &serde_json::
 pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    wait_for("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)));
+    wait::until("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid))).unwrap();
     pid
 }
 
@@ -53,7 +54,8 @@ pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
 pub(crate) fn end(sandbox: &Sandbox, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-    wait_for("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists());
+    wait::until("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists())
+        .unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
 }
@@ -88,7 +90,7 @@ fn readers_survive_daemon_kills() {
             let before = rounds.load(Ordering::Relaxed);
             kill_and_wait(&holder);
             if before < 3 {
-                wait_for("a reader to finish", || rounds.load(Ordering::Relaxed) > before);
+                wait::until("a reader to finish", || rounds.load(Ordering::Relaxed) > before).unwrap();
             }
         }
         ended.store(true, Ordering::Relaxed);
@@ -112,7 +114,7 @@ fn successor_answers_pending_reads() {
     registry.set(Behavior::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "hard/big1"];
     let waiting: Vec<_> = files.iter().map(|path| reader(&sandbox.mnt().join("1").join(path))).collect();
-    wait_for("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len());
+    wait::until("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len()).unwrap();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
     registry.set(Behavior::Serve);
@@ -143,13 +145,14 @@ fn kill_during_unmount_fails_over() {
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
     assert!(sandbox.mnt().join("2").is_dir());
     let mut lookup = Command::new("test").arg("-d").arg(sandbox.mnt().join("1")).spawn().unwrap();
-    wait_for("the reply to the lookup", || {
+    wait::until("the reply to the lookup", || {
         block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
             || lookup.try_wait().unwrap().is_some()
-    });
+    })
+    .unwrap();
     let (notifications, client) = (sandbox.calls("write"), first.client());
     let unmounting = std::thread::spawn(move || drop(block_on(client.umount("/2"))));
-    wait_for("the unmount's notification", || sandbox.calls("write") > notifications);
+    wait::until("the unmount's notification", || sandbox.calls("write") > notifications).unwrap();
     kill_and_wait(&holder);
     assert!(lookup.wait().unwrap().success() && !sandbox.mnt().join("2").exists());
     unmounting.join().unwrap();
@@ -177,7 +180,7 @@ fn dead_holder_is_replaced() {
     for _ in 0..3 {
         let old = process().unwrap();
         kill(Pid::from_raw(old), Signal::SIGKILL).unwrap();
-        wait_for("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok());
+        wait::until("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok()).unwrap();
     }
     kill_and_wait(&holder);
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
@@ -209,7 +212,7 @@ impl Supervisor<'_> {
         command.arg("--log-file").arg(self.sandbox.path("nydusd.log")).args(more).stdin(Stdio::null());
         let child = command.spawn().unwrap();
         let client = Client::new(self.sandbox.path(api));
-        wait_for("an answer", || block_on(client.info()).is_ok());
+        wait::until("an answer", || block_on(client.info()).is_ok()).unwrap();
         (child, client)
     }
 
@@ -247,7 +250,7 @@ fn upstream_supervisor_drives_takeover() {
     supervisor.fetch(&client);
     registry.set(Behavior::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
-    wait_for("a read that waits", || !block_on(client.inflight()).unwrap().is_empty());
+    wait::until("a read that waits", || !block_on(client.inflight()).unwrap().is_empty()).unwrap();
 
     // The old daemon is killed, exits after the takeover call, or exits before it.
     for (number, way) in ["dies", "is replaced", "ends first"].into_iter().enumerate() {
@@ -314,7 +317,7 @@ fn upgrade_succeeds_or_rolls_back() {
     for program in [&broken, Path::new(env!("CARGO_BIN_EXE_nydusd"))] {
         let old = holder.status().unwrap().pid;
         holder.replace(program).unwrap();
-        wait_for("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old));
+        wait::until("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old)).unwrap();
         assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     }
     first.wait();
@@ -360,7 +363,7 @@ fn hung_daemon_is_replaced() {
     mount(&first, "/1", &config);
     registry.set(Behavior::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
-    wait_for("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty());
+    wait::until("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty()).unwrap();
     first.signal(Signal::SIGSTOP);
     registry.set(Behavior::Serve);
     assert!(waiting.wait().unwrap().success());

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 
 use hyper::Method;
 use nydus_rafs::{Bootstrap, ChunkTable, Node, NodeKind, Stat, Tree, write};
+use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use nydusd::api::cache::{CacheChange, Prune};
 use nydusd::failover::HolderClient;
 use serde_json::{Value, json};
 
-use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
@@ -55,14 +56,14 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     };
     let prefetch = || block_on(client.prefetch_metrics(None)).unwrap();
     let before = poll();
-    wait_for("the unload", || poll() == before && prefetch().hit_chunks == 0 && unloads(&sandbox) == 1);
-    wait_for("closed cache files", || open_files(daemon.pid().as_raw(), ".blob.data") == 0);
+    wait::until("the unload", || poll() == before && prefetch().hit_chunks == 0 && unloads(&sandbox) == 1).unwrap();
+    wait::until("closed cache files", || open_files(daemon.pid().as_raw(), ".blob.data") == 0).unwrap();
     let (idle, requests) = (prefetch(), registry.requests());
     assert!(idle.unused_chunks > 0 && poll() == before && loads(&sandbox) == 0);
 
     assert!(root.join("small").is_dir());
     assert_eq!((loads(&sandbox), prefetch()), (1, idle.clone()));
-    wait_for("the second unload", || unloads(&sandbox) == 2);
+    wait::until("the second unload", || unloads(&sandbox) == 2).unwrap();
     assert_eq!(registry.requests(), requests, "a load is no reason to prefetch");
     super::fixture::describe(&root);
     assert!(prefetch().hit_chunks >= idle.unused_chunks, "prefetched before the unload, read after it");
@@ -85,7 +86,8 @@ fn changed_bootstrap_is_never_served() {
         }
         sandbox.path(name)
     });
-    wait_for("the unloads", || unloads(&sandbox) == 4 && sandbox.log().contains("idle image stays in memory"));
+    wait::until("the unloads", || unloads(&sandbox) == 4 && sandbox.log().contains("idle image stays in memory"))
+        .unwrap();
     std::fs::remove_file(&deleted).unwrap();
     std::fs::rename(&early, &replaced).unwrap();
     std::fs::write(&truncated, &original[..4096]).unwrap();
@@ -112,7 +114,7 @@ fn successor_loads_image_for_its_first_start() {
     let mut first = start_with_holder(&sandbox, DEBUG);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     mount(&first, "/1", &sandbox.config(registry.backend()));
-    wait_for("the unload", || unloads(&sandbox) == 1);
+    wait::until("the unload", || unloads(&sandbox) == 1).unwrap();
     let requests = registry.requests();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
@@ -125,7 +127,7 @@ fn successor_loads_image_for_its_first_start() {
 
     std::fs::read(sandbox.mnt().join("1/sizes/m1")).unwrap();
     let profile = || block_on(first.client().profile(None)).unwrap()["files"].clone();
-    wait_for("the profile", || profile() != json!([]));
+    wait::until("the profile", || profile() != json!([])).unwrap();
     assert!(profile().to_string().contains("/sizes/m1\""), "{}", profile());
     assert_tree(&sandbox.mnt().join("1"));
     first.wait();
@@ -149,18 +151,18 @@ fn containers_load_image_and_prefetch_start() {
     let open = |name| open_files(holder.status().unwrap().pid.unwrap(), name);
     mount_from(&first, "/1", &bootstrap, &config);
     report(0);
-    wait_for("an image without descriptors", || open("/bootstrap") + open(".blob.data") == 0);
+    wait::until("an image without descriptors", || open("/bootstrap") + open(".blob.data") == 0).unwrap();
     assert!(block_on(client.prune_cache(&Prune::default())).unwrap().freed > 0);
     let before = prefetched();
     report(1);
-    wait_for("the prefetch of the start", || prefetched() > before);
+    wait::until("the prefetch of the start", || prefetched() > before).unwrap();
 
     block_on(client.remount("/1", &MountRequest::rafs(bootstrap.to_str().unwrap(), config.to_string()))).unwrap();
     kill_and_wait(&holder);
-    wait_for("the successor's load", || loads(&sandbox) == 2);
+    wait::until("the successor's load", || loads(&sandbox) == 2).unwrap();
     // The second image is a clock: without its container, the first would be unloaded before it.
     mount(&first, "/2", &sandbox.localfs(&file("v6-none", "blobs")));
-    wait_for("an unload", || unloads(&sandbox) > 1);
+    wait::until("an unload", || unloads(&sandbox) > 1).unwrap();
     let log = sandbox.log();
     let last = log.lines().filter(|line| line.contains("idle image unloaded")).skip(1).collect::<Vec<_>>();
     assert!(last.len() == 1 && last[0].contains("/2"), "{last:?}");
@@ -183,7 +185,7 @@ fn root_mount_and_copy_keep_cache_files() {
     });
     let roots: [PathBuf; 2] = [one.mnt(), other.mnt().join("1")];
     roots.iter().for_each(|root| assert_tree(root));
-    wait_for("the unloads", || unloads(&one) > 0 && unloads(&other) > 0);
+    wait::until("the unloads", || unloads(&one) > 0 && unloads(&other) > 0).unwrap();
     registry.stop();
     for (daemon, root) in daemons.iter().zip(&roots) {
         assert_eq!(open_files(daemon.pid().as_raw(), ".blob.data"), 1);
@@ -215,5 +217,5 @@ fn idle_images_return_their_memory() {
     };
     let (before, config) = (anonymous(), sandbox.localfs(sandbox.0.path()));
     (0..40).for_each(|number| mount_from(&daemon, &format!("/{number}"), &sandbox.path("bootstrap"), &config));
-    wait_for("the memory of all images but five", || anonymous() < before + 5 * bootstrap.len());
+    wait::until("the memory of all images but five", || anonymous() < before + 5 * bootstrap.len()).unwrap();
 }

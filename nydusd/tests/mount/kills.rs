@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
+use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 
-use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::fixture::file;
 use super::readers::{ReadMethod, reader};
 use super::registry::{Behavior, TestRegistry};
@@ -23,12 +24,13 @@ fn blocked(sandbox: &Sandbox, registry: &TestRegistry) -> Vec<(ReadMethod, Child
     for (how, reader) in &readers {
         // The kernel stack shows whether a reader waits for a page.
         let proc_file = |name| std::fs::read_to_string(format!("/proc/{}/{name}", reader.id())).unwrap_or_default();
-        wait_for(&format!("{how:?} to wait"), || {
+        wait::until(&format!("{how:?} to wait"), || {
             let stack = proc_file("stack");
             let waits = stack.contains("folio") || stack.contains("fuse");
             // The mmap reader may also block earlier, in `open`.
             waits && (*how != ReadMethod::Map || proc_file("maps").contains(sandbox.mnt().to_str().unwrap()))
-        });
+        })
+        .unwrap();
     }
     readers
 }
@@ -97,6 +99,7 @@ fn daemon_kill_leaves_no_bad_state() {
     for round in 0..18u64 {
         let mut daemon = sandbox.spawn(&arguments);
         let mut readers = Vec::new();
+        // Time is the subject: any moment must be safe, so none has to be met.
         let dies_after = Duration::from_millis(7 + 23 * round);
         let began = Instant::now();
         let mut mounted = false;
@@ -136,7 +139,7 @@ fn kill_during_own_stat_exits() {
     }
     let sandbox = Sandbox::new();
     let mut daemon = sandbox.spawn_as(sandbox.slow_replies(), &[]);
-    wait_for("the replies to INIT and GETATTR", || sandbox.calls("writev") >= 2);
+    wait::until("the replies to INIT and GETATTR", || sandbox.calls("writev") >= 2).unwrap();
     daemon.signal(Signal::SIGKILL);
     assert_eq!(daemon.wait().signal(), Some(libc::SIGKILL));
 }
@@ -155,7 +158,7 @@ fn unmount_succeeds_with_pending_reads() {
     block_on(daemon.client().mount("/1", &request)).unwrap();
     assert!(began.elapsed() < HALF_DEADLINE, "mount: {:?}", began.elapsed());
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
-    wait_for("a stalled request", || registry.stalled() > 0);
+    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
     let began = Instant::now();
     block_on(daemon.client().umount("/1")).unwrap();
     assert!(began.elapsed() < HALF_DEADLINE, "unmount: {:?}", began.elapsed());

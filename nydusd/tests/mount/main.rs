@@ -25,9 +25,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
+use daemon::{HALF_DEADLINE, Sandbox, can_mount};
 use fixture::{describe, differences, file, manifest};
 use nix::sys::signal::Signal;
+use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use nydusd::api::types::DaemonState;
 use readers::reader;
@@ -297,8 +298,8 @@ fn stalled_backend_blocks_only_cold_reads() {
     registry.set(Behavior::Stall);
     // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
-    wait_for("a stalled request", || registry.stalled() > 0);
-    wait_for("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty());
+    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
+    wait::until("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
     // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
     nix::fcntl::posix_fadvise(&direct, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
@@ -311,7 +312,7 @@ fn stalled_backend_blocks_only_cold_reads() {
     // A killed reader does not wait for the backend.
     let mut victim = blocked.swap_remove(0);
     victim.kill().unwrap();
-    wait_for("the end of a killed reader", || victim.try_wait().unwrap().is_some());
+    wait::until("the end of a killed reader", || victim.try_wait().unwrap().is_some()).unwrap();
     // The other readers were blocked all along.
     assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", sandbox.log());
 
@@ -331,7 +332,7 @@ fn shutdown_completes_with_pending_reads() {
         let sandbox = Sandbox::new();
         let mut daemon = start_with_registry(&sandbox, &registry);
         let mut blocked = reader(&large_files(&sandbox.mnt())[0]);
-        wait_for("a stalled request", || registry.stalled() > 0);
+        wait::until("a stalled request", || registry.stalled() > 0).unwrap();
         let began = Instant::now();
         match how {
             "exit" => block_on(daemon.client().exit()).unwrap(),
@@ -455,10 +456,11 @@ fn prefetch_fetches_everything_without_readers() {
     let mut config = sandbox.config(registry.backend());
     config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4});
     let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
-    wait_for("the prefetch to end", || {
+    wait::until("the prefetch to end", || {
         let cache = block_on(daemon.client().cache_metrics(None)).unwrap();
         cache.prefetch_end_time_secs > 0 && cache.prefetch_data_amount > 0
-    });
+    })
+    .unwrap();
     registry.set(Behavior::Stall);
     assert_tree(&sandbox.mnt());
 }
@@ -492,7 +494,8 @@ fn disabled_verification_logs_warning() {
     let mut config = sandbox.localfs(&file("v6-none", "blobs"));
     config["device"]["cache"]["skip_verification"] = true.into();
     let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
-    wait_for("the warning", || {
+    wait::until("the warning", || {
         sandbox.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified"))
-    });
+    })
+    .unwrap();
 }

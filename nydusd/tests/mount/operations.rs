@@ -7,9 +7,10 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydusd::failover::HolderClient;
 
-use super::daemon::{Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::identity::Overlay;
@@ -34,7 +35,8 @@ fn sigterm_fails_over_while_image_is_used() {
         let pid = holder.status().unwrap().pid.unwrap();
         let victims = [Some(Pid::from_raw(pid)), both.then(|| holder_pid(&sandbox))];
         victims.into_iter().flatten().for_each(|victim| kill(victim, Signal::SIGTERM).unwrap());
-        wait_for("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)));
+        wait::until("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)))
+            .unwrap();
         std::fs::read(overlay.0.join(name)).unwrap();
     }
     drop(overlay);
@@ -59,7 +61,7 @@ fn successor_survives_removed_files() {
     for name in ["ca.pem", "api.sock.holder"] {
         std::fs::remove_file(sandbox.path(name)).unwrap();
     }
-    wait_for("the holder's socket", || holder.status().is_ok());
+    wait::until("the holder's socket", || holder.status().is_ok()).unwrap();
     // Entries of the wrong type, so that the daemon cannot recreate them.
     std::fs::remove_file(sandbox.path("nydusd.log")).unwrap();
     std::fs::create_dir(sandbox.path("nydusd.log")).unwrap();
@@ -78,7 +80,7 @@ fn successor_survives_removed_files() {
     );
     std::fs::remove_file(sandbox.path("nydusd.log")).unwrap();
     std::fs::remove_file(sandbox.path("cache")).unwrap();
-    wait_for("the image to be reopened", || sandbox.log().contains("image reopened"));
+    wait::until("the image to be reopened", || sandbox.log().contains("image reopened")).unwrap();
     std::fs::read(sandbox.mnt().join("1/sizes/m3_5")).unwrap();
     assert!(std::fs::read_dir(sandbox.path("cache")).unwrap().next().is_some());
     first.wait();
@@ -101,7 +103,7 @@ fn lost_image_is_retried_or_unmounted() {
     kill_and_wait(&holder);
     block_on(first.client().umount("/2")).unwrap();
     std::fs::copy(file("v6-none", "bootstrap"), &copy).unwrap();
-    wait_for("the image", || std::fs::read(sandbox.mnt().join("1/sizes/m1")).is_ok());
+    wait::until("the image", || std::fs::read(sandbox.mnt().join("1/sizes/m1")).is_ok()).unwrap();
     assert!(!sandbox.mnt().join("2").exists());
     first.wait();
     end(&sandbox, &holder);

@@ -3,9 +3,10 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
 
-use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, wait_for};
+use super::daemon::{HALF_DEADLINE, Sandbox, can_mount};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::{ReadMethod, reader};
 use super::registry::{Behavior, TestRegistry};
@@ -52,6 +53,7 @@ fn reads_wait_for_registry_to_start() {
         let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(registry.backend()));
         assert!(std::fs::metadata(sandbox.mnt().join("sizes/m1")).is_ok());
         let mut waiting = reader(&sandbox.mnt().join("sizes/m1"));
+        // Time is the subject: the outage outlasts the first retries.
         std::thread::sleep(Duration::from_millis(1500));
         assert!(waiting.try_wait().unwrap().is_none(), "{variant}: a cold read did not wait");
         registry.start();
@@ -76,12 +78,13 @@ fn long_outage_fails_reads_then_recovers() {
     let began = Instant::now();
     let failed = std::thread::spawn(move || (std::fs::read(cold), Instant::now()));
     let mut warm_reads = 0;
-    while !failed.is_finished() {
+    wait::until("the end of the cold read", || {
         super::disk::drop_pages(&warm);
         assert!(std::fs::read(&warm).unwrap() == bytes);
         warm_reads += u32::from(!failed.is_finished());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        failed.is_finished()
+    })
+    .unwrap();
     assert!(warm_reads > 0, "warm reads waited for what a cold one waited for");
     let (read, ended) = failed.join().unwrap();
     assert_eq!(read.unwrap_err().raw_os_error(), Some(libc::EIO));
@@ -90,7 +93,7 @@ fn long_outage_fails_reads_then_recovers() {
     let log = sandbox.log();
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("library/test")), "{log}");
     registry.start();
-    wait_for("the registry to be used again", || std::fs::read(sandbox.mnt().join("sizes/m3_5")).is_ok());
+
     assert_tree(&sandbox.mnt());
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 }
@@ -140,6 +143,7 @@ fn flapping_registry_fails_no_read() {
     let mnt = sandbox.mnt();
     let reading =
         std::thread::spawn(move || differences(&describe(&mnt), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS));
+    // The pauses are the rhythm of the fault; any other must do as well.
     for _ in 0..6 {
         registry.stop();
         std::thread::sleep(Duration::from_millis(150));

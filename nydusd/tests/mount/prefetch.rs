@@ -1,10 +1,11 @@
 //! Startup prefetch, from recorded profiles and from the image's prefetch table.
 
 use nix::sys::signal::Signal;
+use nydus_test_support::wait;
 use nydusd::api::types::PrefetchMetrics;
 use serde_json::json;
 
-use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount};
 use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
 use super::{assert_tree, block_on, start_with_registry};
@@ -26,7 +27,7 @@ fn second_start_prefetches_profile() {
     }
     let profiles = sandbox.path("cache/profiles");
     let list = || block_on(daemon.client().profile(None)).unwrap();
-    wait_for("the profile", || list()["files"] != json!([]));
+    wait::until("the profile", || list()["files"] != json!([])).unwrap();
     let (list, first) = (list(), metrics(&daemon));
     let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
     assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
@@ -44,9 +45,10 @@ fn second_start_prefetches_profile() {
         }
     }
     let daemon = start_with_registry(&sandbox, &registry);
-    wait_for("chunks that no reader asked for", || {
+    wait::until("chunks that no reader asked for", || {
         metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
-    });
+    })
+    .unwrap();
     assert_tree(&sandbox.mnt());
 }
 
@@ -66,7 +68,7 @@ fn first_start_prefetches_image_table() {
         config[key] = value;
         let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
-            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
         } else {
             assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
             assert_eq!(registry.requests(), 0, "{key}");
@@ -86,10 +88,10 @@ fn root_prefetch_table_needs_enabled_prefetch() {
         config["fs_prefetch"] = prefetch.clone();
         let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
         if prefetch.is_null() {
-            wait_for("the warm-up", || !registry.lengths().is_empty());
+            wait::until("the warm-up", || !registry.lengths().is_empty()).unwrap();
             assert_eq!((metrics(&daemon).unused_chunks, registry.lengths()), (0, vec![1]));
         } else {
-            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
         }
     }
 }
@@ -112,12 +114,12 @@ fn warm_up_runs_and_bad_profile_is_ignored() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &profile).unwrap();
         let daemon = start_with_registry(&sandbox, &registry);
-        wait_for("a request that no reader made", || registry.requests() > 0);
+        wait::until("a request that no reader made", || registry.requests() > 0).unwrap();
         registry.set(Behavior::Serve);
-        wait_for("its answer", || !registry.lengths().is_empty());
+        wait::until("its answer", || !registry.lengths().is_empty()).unwrap();
         assert_eq!(registry.lengths(), [1]);
         assert_tree(&sandbox.mnt());
-        wait_for("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64);
+        wait::until("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64).unwrap();
         drop(daemon);
     }
 }

@@ -6,9 +6,10 @@ use std::process::{Child, Command};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydusd::failover::HolderClient;
 
-use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
@@ -31,12 +32,13 @@ fn timed(way: &str, path: &Path) -> Child {
 /// Starts such a reader, and waits until it is blocked with a signal pending.
 fn signalled(way: &str, path: &Path) -> Child {
     let reader = timed(way, path);
-    wait_for("a signalled read", || {
+    wait::until("a signalled read", || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", reader.id())).unwrap();
         let stack = std::fs::read_to_string(format!("/proc/{}/stack", reader.id())).unwrap_or_default();
         status.contains("ShdPnd:\t0000000000002000")
             && stack.contains(if way == "ahead" { "filemap_fault" } else { "fuse" })
-    });
+    })
+    .unwrap();
     reader
 }
 
@@ -80,10 +82,10 @@ fn fetch_outlives_its_reader() {
     let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
     let daemon = start_with_registry(&sandbox, &registry);
     let reader = signalled("direct", &sandbox.mnt().join("sizes/m1"));
-    wait_for("a stalled request", || registry.stalled() > 0);
+    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
     ends_by(reader, Signal::SIGKILL);
     registry.set(Behavior::Serve);
-    wait_for("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty());
+    wait::until("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
     registry.set(Behavior::Stall);
     assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
 }
@@ -114,6 +116,6 @@ fn reader_with_timer_fails_at_deadline() {
     let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     let mut fault = timed("fault", &sandbox.mnt().join("sizes/m1"));
     assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m3_5")).wait().unwrap().code(), Some(libc::EIO));
-    wait_for("the end of the fault", || fault.try_wait().unwrap().is_some());
+    wait::until("the end of the fault", || fault.try_wait().unwrap().is_some()).unwrap();
     assert_eq!(fault.wait().unwrap().signal(), Some(libc::SIGBUS));
 }

@@ -7,9 +7,10 @@ use std::process::Command;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::registry::{Behavior, TestRegistry};
@@ -31,7 +32,8 @@ fn preload(image: &Path) -> usize {
 }
 
 fn wait_for_reads(daemon: &Daemon<'_>, count: usize) {
-    wait_for(&format!("{count} reads"), || block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count));
+    wait::until(&format!("{count} reads"), || block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count))
+        .unwrap();
 }
 
 #[test]
@@ -78,7 +80,7 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     let mut command = Command::new(&released);
     command.env(VARIABLE, ON);
     let (mut first, holder) = (sandbox.spawn_as(command, &[]), HolderClient::of(&sandbox.path("api.sock")));
-    wait_for("the API", || block_on(first.client().info()).is_ok());
+    wait::until("the API", || block_on(first.client().info()).is_ok()).unwrap();
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &sandbox.config(registry.backend())));
     let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
     let (before, current) = (number(), Path::new(env!("CARGO_BIN_EXE_nydusd")));
@@ -132,6 +134,6 @@ fn blocked_threads_use_little_memory() {
         assert!(megabytes() < 160, "{} MiB for 256 threads", megabytes());
         registry.set(Behavior::Serve);
         wait_for_reads(&daemon, 0);
-        wait_for("the memory to be given back", || megabytes() < 32);
+        wait::until("the memory to be given back", || megabytes() < 32).unwrap();
     }
 }

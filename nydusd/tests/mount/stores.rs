@@ -11,10 +11,11 @@ use nydus_test_support::sources::server::{Fault, Response, Server};
 use nydus_test_support::stores::bucket::{Bucket, KEY_ID, SECRET};
 use nydus_test_support::stores::roles::{ROLE, Roles, TOKEN, isolate};
 use nydus_test_support::stores::signature::Signature;
+use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use serde_json::{Value, json};
 
-use crate::daemon::{Daemon, Sandbox, can_mount, wait_for};
+use crate::daemon::{Daemon, Sandbox, can_mount};
 use crate::fixture::{file, manifest};
 use crate::{assert_tree, block_on};
 
@@ -167,7 +168,7 @@ fn key_is_renewed_before_the_store_refuses_it() {
     let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN", TOKEN)];
     let mount = Keyless::start(&sandbox, &bucket, &variables);
     let first = mount.read().unwrap();
-    wait_for("a new key", || mount.read().unwrap() != first);
+    wait::until("a new key", || mount.read().unwrap() != first).unwrap();
 }
 
 #[test]
@@ -187,7 +188,7 @@ fn valid_key_outlasts_its_provider() {
     bucket.expire_tokens();
     std::thread::scope(|scope| {
         let reading = scope.spawn(|| mount.read());
-        wait_for("a failed renewal", || !roles.server.take_requests().is_empty());
+        wait::until("a failed renewal", || !roles.server.take_requests().is_empty()).unwrap();
         roles.server.state().fault = None;
         assert_ne!(reading.join().unwrap().unwrap(), first, "the read waits for the provider");
     });
@@ -217,7 +218,8 @@ fn missing_or_refused_credentials_are_explained() {
         let sandbox = Sandbox::new();
         let mount = Keyless::start(&sandbox, &bucket, variables);
         assert_eq!(mount.read().unwrap_err().raw_os_error(), Some(libc::EIO), "{message}");
-        wait_for(message, || sandbox.log().lines().any(|line| line.contains("WARN") && line.contains(message)));
+        wait::until(message, || sandbox.log().lines().any(|line| line.contains("WARN") && line.contains(message)))
+            .unwrap();
         if variables.is_empty() {
             bucket.state().is_public = true;
             assert_eq!(mount.read().unwrap(), "");

@@ -146,9 +146,8 @@ mod tests {
         assert_eq!(lookup_with_timeout("other.example", forever, quick), quick(""));
         drop(hanging);
         // After the helper has exited, lookups run again.
-        while lookup_with_timeout("hangs.example", forever, quick).is_none() {
-            std::thread::yield_now();
-        }
+        nydus_test_support::wait::until("a lookup", || lookup_with_timeout("hangs.example", forever, quick))
+            .expect("in time");
     }
 
     #[test]

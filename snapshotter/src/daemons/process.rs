@@ -76,9 +76,7 @@ mod tests {
         let process = Process::find(pid).expect("just started");
         assert!(process.alive());
         child.kill().expect("a child process");
-        while process.alive() {
-            std::thread::yield_now();
-        }
+        nydus_test_support::wait::until("its end", || !process.alive()).expect("in time");
         // Still a zombie: it was not waited for.
         assert_eq!(Process::find(pid), None);
         child.wait().expect("a child process");

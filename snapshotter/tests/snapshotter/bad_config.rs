@@ -1,5 +1,7 @@
 //! Invalid configurations: the snapshotter names the problem and the fix, and leaves nothing behind.
 
+use nydus_test_support::wait;
+
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -26,7 +28,11 @@ fn start(file: &str, flags: &[&str]) -> (tempfile::TempDir, Output) {
     }
     command.args(flags.iter().map(|flag| expand(flag)));
     // The process should exit; `timeout` stops it if it starts to serve.
-    let output = Command::new("timeout").arg("20").arg(command.get_program()).args(command.get_args()).output();
+    let output = Command::new("timeout")
+        .arg(wait::PATIENCE.as_secs().to_string())
+        .arg(command.get_program())
+        .args(command.get_args())
+        .output();
     (dir, output.expect("run"))
 }
 

@@ -1,10 +1,12 @@
 //! What the snapshotter tells nydusd about its cache, and the metrics that it takes from there.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nydus_registry::space::Limits;
+use nydus_test_support::metrics::Metrics;
+use nydus_test_support::wait;
 use nydusd::api::Client;
 use nydusd::api::cache::{CacheChange, Prune};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -14,25 +16,26 @@ use crate::golden::{Golden, pull, ready};
 
 /// Waits until a daemon reports these limits, and these containers for its only image.
 async fn expect(client: &Client, limits: Limits, containers: u32) {
-    let started = Instant::now();
-    loop {
+    wait::until_ok_async(&format!("{limits:?} and {containers} containers"), async || {
         let report = client.cache().await;
         let directory = report.as_ref().ok().and_then(|report| report.directories.first());
-        if directory.is_some_and(|directory| {
+        let is_expected = directory.is_some_and(|directory| {
             directory.limits == limits && directory.images.values().map(|image| image.containers).eq([Some(containers)])
-        }) {
-            return;
-        }
-        assert!(started.elapsed() < Duration::from_secs(60), "not {limits:?} and {containers}: {report:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        });
+        anyhow::ensure!(is_expected, "{report:?}");
+        Ok(())
+    })
+    .await
+    .expect("in time");
 }
 
-pub(crate) async fn metrics(system: &std::path::Path) -> String {
-    let (mut stream, mut text) = (tokio::net::UnixStream::connect(system).await.expect("connected"), String::new());
+pub(crate) async fn metrics(system: &std::path::Path) -> Metrics {
+    let mut stream = tokio::net::UnixStream::connect(system).await.expect("connected");
+    let mut text = String::new();
     stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n").await.expect("sent");
     stream.read_to_string(&mut text).await.expect("read");
-    text
+    let (_, body) = text.split_once("\r\n\r\n").expect("a head");
+    Metrics::parse(body).expect("metrics")
 }
 
 #[tokio::test]
@@ -93,25 +96,19 @@ async fn metrics_show_evictions_and_quota() {
     fixture.start().await;
     let image = pull(&mut fixture, &golden, "one").await;
     golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
-    let complete = async || {
-        let text = metrics(&system).await;
-        text.lines().find(|line| line.starts_with("nydusd_image_complete{image=")).and_then(|line| line.chars().last())
-    };
-    assert_eq!(complete().await, Some('1'));
+    let complete = async || metrics(&system).await.get("nydusd_image_complete");
+    assert_eq!(complete().await, Some(1.0));
     let client = Client::new(fixture.root().join("socket/shared/api.sock"));
     assert!(client.prune_cache(&Prune::default()).await.expect("pruned").freed > 0);
     let evicted = client.cache().await.expect("reported").directories[0].evicted_bytes;
-    assert_eq!(complete().await, Some('0'));
+    assert_eq!(complete().await, Some(0.0));
 
-    let text = metrics(&system).await;
-    for sample in [
-        &format!("nydusd_cache_evicted_bytes_total{{daemon_id=\"shared\"}} {evicted}\n"),
-        "nydusd_cache_refetched_bytes_total{daemon_id=\"shared\"} ",
-        "nydusd_cache_uncached_bytes_total{daemon_id=\"shared\"} 0\n",
-        "nydusd_cache_quota_bytes 1073741824\n",
-    ] {
-        assert!(text.contains(sample), "{sample} is missing in {text}");
-    }
+    let metrics = metrics(&system).await;
+    assert_eq!(metrics.get(r#"nydusd_cache_evicted_bytes_total{daemon_id="shared"}"#), Some(evicted as f64));
+    assert!(metrics.get(r#"nydusd_cache_refetched_bytes_total{daemon_id="shared"}"#).is_some(), "{metrics:?}");
+    assert_eq!(metrics.get(r#"nydusd_cache_uncached_bytes_total{daemon_id="shared"}"#), Some(0.0));
+    assert_eq!(metrics.count("nydusd_cache_quota_bytes"), 1 << 30);
+    assert!(metrics.samples().iter().any(|it| it.name == "nydusd_image_complete" && it.labels.contains_key("image")));
 }
 
 #[tokio::test]
@@ -120,7 +117,7 @@ async fn removed_image_is_not_a_crash() {
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, none()).await.expect("prepared");
     fixture.remove("c").await.expect("removed");
-    // A slow stop, so that the supervisor looks at the daemon meanwhile.
+    // Time is the subject: the stop outlasts the supervisor's interval, whose look at the daemon must leave no trace.
     let daemon = fixture.nydusds()[0];
     signal(daemon, Signal::SIGSTOP);
     let resume = async {

@@ -3,12 +3,13 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use crate::fixture::{self, Fixture, code, labels, mounted, none, request};
 use containerd_snapshots::api::snapshots::v1::Kind;
 use containerd_snapshots::api::types::Mount;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use tonic::Code;
 
 const TARGET: &str = "containerd.io/snapshot.ref";
@@ -273,11 +274,7 @@ async fn snapshots_survive_kill() {
     fixture.start().await;
     // Requests are served during the cleanup.
     assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
-    let started = Instant::now();
-    while fixture.directories() != ["1", "2"] {
-        assert!(started.elapsed() < Duration::from_secs(60), "{:?}", fixture.directories());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until_async("the cleanup", async || fixture.directories() == ["1", "2"]).await.expect("in time");
     fixture.prepare("d", "n", none()).await.expect("prepared");
     assert_eq!(fixture.directories(), ["1", "2", "3"]);
     // A failed call leaves the same kind of directory.
@@ -357,6 +354,7 @@ async fn random_kills_keep_state_consistent() {
                 }
             }
         });
+        // Time is the subject: each round kills at another moment, and any must be safe.
         tokio::time::sleep(Duration::from_millis(20 + 17 * round)).await;
         fixture.kill();
         busy.await.expect("the task ends with the server");

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use crate::fixture::{Fixture, labels, localfs_template, mounted};
 use containerd_snapshots::api::snapshots::v1::{Info, Kind};
 use nydus_test_support::disk::Disk;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use tonic::{Code, Status};
 
 /// Debian's path of libfaketime.
@@ -133,11 +133,8 @@ impl FaultInjection {
         let untraced = |task: fs::DirEntry| {
             fs::read_to_string(task.path().join("status")).is_ok_and(|text| text.contains("TracerPid:\t0"))
         };
-        let started = Instant::now();
-        while fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten().any(untraced) {
-            assert!(started.elapsed() < Duration::from_secs(60), "strace does not attach");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let tasks = || fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten();
+        wait::until("strace to attach", || !tasks().any(untraced)).expect("in time");
         Self(child)
     }
 }

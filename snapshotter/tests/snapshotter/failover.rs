@@ -3,11 +3,12 @@
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use nydusd::failover::HolderClient;
 
 use super::fixture::{self, Fixture, labels, mounted, signal};
@@ -15,9 +16,9 @@ use super::golden::{Golden, pull, ready};
 
 /// Waits for a nydusd process that is not in `old`.
 async fn wait_for_new_nydusd(fixture: &Fixture, old: &[i32]) {
-    while fixture.nydusds().iter().all(|pid| old.contains(pid)) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("a new nydusd", async || fixture.nydusds().iter().any(|pid| !old.contains(pid)))
+        .await
+        .expect("in time");
 }
 
 #[tokio::test]
@@ -56,15 +57,15 @@ async fn live_successor_survives_holder_death() {
     signal(snapshotter, Signal::SIGSTOP);
     signal(old[0], Signal::SIGKILL);
     let holder = HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
-    while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old[0])) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let has_successor = || holder.status().is_ok_and(|status| status.serving && status.pid != Some(old[0]));
+    wait::until_async("a successor", async || has_successor()).await.expect("in time");
     // The snapshotter resumes before the new nydusd can start another holder.
     let new = fixture.nydusds();
     signal(new[0], Signal::SIGSTOP);
     fixture.holders().into_iter().for_each(|holder| signal(holder, Signal::SIGKILL));
     signal(snapshotter, Signal::SIGCONT);
     let resume = async {
+        // Time is the subject: nydusd is silent for longer than the supervisor's interval.
         tokio::time::sleep(Duration::from_millis(700)).await;
         signal(new[0], Signal::SIGCONT);
     };
@@ -84,7 +85,8 @@ async fn death_during_adoption_fails_over() {
     // nydusd receives the request and dies before it responds.
     signal(old[0], Signal::SIGSTOP);
     fixture.start().await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let socket = fixture.root().join("socket/shared/api.sock");
+    wait::until_async("the snapshotter's call", async || has_pending_connection(&socket)).await.expect("in time");
     signal(old[0], Signal::SIGKILL);
     golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
     golden.compare(container.path());
@@ -117,16 +119,12 @@ async fn holderless_nydusd_serves_until_unused() {
     fixture.use_nydusd(&new);
     fixture.start().await;
     golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
-    while !fixture.log().contains("upgrade postponed") {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    fixture.wait_for_log("upgrade postponed").await;
     assert_eq!((fixture.nydusds(), fixture.holders()), (running, Vec::new()));
     drop(container);
     fixture.remove("c").await.expect("removed");
     fixture.remove(&image).await.expect("removed");
-    while !fixture.nydusds().is_empty() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("the end of nydusd", async || fixture.nydusds().is_empty()).await.expect("in time");
     let image = pull(&mut fixture, &golden, "two").await;
     golden.compare(mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared")).path());
     assert_eq!((fixture.nydusds().len(), fixture.holders().len()), (1, 1), "{}", fixture.log());
@@ -167,12 +165,8 @@ async fn activated_socket_is_used_and_kept() {
     command.arg("--nydusd-config").arg(fixture.dir.path().join("template.json")).arg("--log-to-stdout");
     let mut child =
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log).spawn().expect("run");
-    let started = Instant::now();
     // The socket file exists shortly before it accepts connections.
-    while !fixture.log().contains("Listening on") {
-        assert!(started.elapsed() < Duration::from_secs(60), "{program} does not listen");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    fixture.wait_for_log("Listening on").await;
     // The first call activates the snapshotter.
     fixture.reconnect();
     assert_eq!(fixture.list(&[]).await.expect("answered").len(), 0);
@@ -192,7 +186,7 @@ async fn policy_none_restarts_on_demand() {
     fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
     assert!(fixture.holders().is_empty());
     signal(fixture.nydusds()[0], Signal::SIGKILL);
-    wait_for_log(&fixture, "restarts only on demand").await;
+    fixture.wait_for_log("restarts only on demand").await;
     assert!(fixture.nydusds().is_empty());
     golden.compare(mounted(&fixture.prepare("d", &image, labels(&[])).await.expect("prepared")).path());
 }
@@ -215,7 +209,7 @@ async fn restart_and_api_upgrade_nydusd() {
     fixture.stop().await;
     fixture.use_nydusd(&newer);
     fixture.start().await;
-    wait_for_log(&fixture, "nydusd upgraded under running containers").await;
+    fixture.wait_for_log("nydusd upgraded under running containers").await;
     let second = serving();
     assert_ne!(second, first);
 
@@ -270,7 +264,7 @@ async fn shutdown_stops_only_unused_nydusd() {
     for key in ["v", &image] {
         fixture.remove(key).await.expect("removed");
     }
-    wait_for_log(&fixture, "image unmounted").await;
+    fixture.wait_for_log("image unmounted").await;
     fixture.stop().await;
     assert!(fixture.nydusds().is_empty(), "{}", fixture.log());
 }
@@ -292,10 +286,12 @@ fn upgrade(socket: &Path, program: &Path) -> String {
     answer
 }
 
-async fn wait_for_log(fixture: &Fixture, text: &str) {
-    let started = Instant::now();
-    while !fixture.log().contains(text) {
-        assert!(started.elapsed() < Duration::from_secs(120), "`{text}` is not logged");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+/// Returns whether a connection to `socket` waits to be accepted.
+fn has_pending_connection(socket: &Path) -> bool {
+    const STATE_COLUMN: usize = 5;
+    const CONNECTING: &str = "02";
+    let table = std::fs::read("/proc/net/unix").expect("read");
+    let table = String::from_utf8_lossy(&table);
+    let mut rows = table.lines().filter(|row| row.contains(socket.to_str().expect("UTF-8")));
+    rows.any(|row| row.split_whitespace().nth(STATE_COLUMN) == Some(CONNECTING))
 }

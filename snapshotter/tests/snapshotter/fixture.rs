@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{
@@ -16,6 +15,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
@@ -102,16 +102,19 @@ impl Fixture {
         command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
         self.child = Some(command.spawn().expect("the program was built for this test"));
-        let started = Instant::now();
-        // A new client each time, because an old connection may be in backoff.
-        self.client = connect(&self.dir.path().join("s.sock"));
-        while self.list(&[]).await.is_err() {
+        let serves = async || {
             let ended = self.child.as_mut().expect("just started").try_wait().expect("a child process");
             assert!(ended.is_none(), "it ended with {ended:?}:\n{}", self.log());
-            assert!(started.elapsed() < Duration::from_secs(120), "it does not serve:\n{}", self.log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            self.client = connect(&self.dir.path().join("s.sock"));
-        }
+            // An old connection may be in backoff.
+            self.reconnect();
+            self.list(&[]).await.is_ok()
+        };
+        wait::until_async("the snapshotter", serves).await.unwrap_or_else(|error| panic!("{error}:\n{}", self.log()));
+    }
+
+    pub(crate) async fn wait_for_log(&self, text: &str) {
+        let logged = wait::until_async(text, async || self.log().contains(text)).await;
+        logged.unwrap_or_else(|error| panic!("{error}:\n{}", self.log()));
     }
 
     pub(crate) fn reconnect(&mut self) {
@@ -137,12 +140,8 @@ impl Fixture {
     pub(crate) async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         signal(i32::try_from(child.id()).expect("small"), Signal::SIGTERM);
-        let status = loop {
-            if let Some(status) = child.try_wait().expect("a child process") {
-                break status;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        };
+        let status =
+            wait::until_async("its end", async || child.try_wait().expect("a child process")).await.expect("in time");
         assert!(status.success(), "it ended with {status}:\n{}", self.log());
     }
 

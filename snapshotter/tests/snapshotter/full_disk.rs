@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use nydus_test_support::disk::Disk;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use tonic::Code;
 
 use crate::disk_faults::FaultInjection;
 use crate::fixture::{self, Fixture, code, labels, mounted, none};
 use crate::golden::{Golden, LAYERS, pull};
-use crate::images::eventually;
 
 /// Takes every block and inode that becomes free, until dropped.
 struct Filler {
@@ -44,6 +44,7 @@ impl Filler {
                 // Releases blocks that were reserved but not needed.
                 file.sync_all().ok();
                 round.fetch_add(1, Ordering::Relaxed);
+                // The pace of the fault, which leaves the CPU to the snapshotter.
                 std::thread::sleep(Duration::from_millis(1));
             }
         });
@@ -52,7 +53,9 @@ impl Filler {
 
     async fn wait_until_full(&self) {
         let wanted = self.rounds.load(Ordering::Relaxed) + 3;
-        eventually("the disk fills", Duration::from_secs(120), || self.rounds.load(Ordering::Relaxed) >= wanted).await;
+        wait::until_async("the disk fills", async || self.rounds.load(Ordering::Relaxed) >= wanted)
+            .await
+            .expect("in time");
     }
 }
 
@@ -107,13 +110,14 @@ async fn removals_succeed_while_disk_stays_full() {
         }
         fixture.cleanup().await.expect("cleaned up");
         assert_eq!(fixture.directories(), Vec::<String>::new());
-        eventually("the blobs are deleted", Duration::from_secs(60), || {
+        wait::until_async("the blobs are deleted", async || {
             let mut names = fs::read_dir(root.join("cache")).expect("there").flatten().map(|file| file.file_name());
             !names.any(|name| LAYERS.iter().any(|blob| name.to_string_lossy().starts_with(blob)))
         })
-        .await;
+        .await
+        .expect("in time");
         drop(filler);
-        eventually("the socket is back", Duration::from_secs(60), || root.join("socket/own.sock").exists()).await;
+        wait::until_async("the socket is back", async || root.join("socket/own.sock").exists()).await.expect("in time");
     }
 }
 
@@ -126,7 +130,7 @@ async fn removal_needs_no_rename() {
     fixture.prepare("c", "", none()).await.expect("prepared");
     let _full = FaultInjection::attach(fixture.pid(), "/^rename", "error=ENOSPC");
     fixture.remove("c").await.expect("removed");
-    eventually("it is deleted", Duration::from_secs(60), || fixture.directories().is_empty()).await;
+    wait::until_async("it is deleted", async || fixture.directories().is_empty()).await.expect("in time");
     // As after a kill between the record's removal and that of the files.
     fs::create_dir_all(fixture.root().join("snapshots/1/fs")).expect("made");
     fixture.cleanup().await.expect("cleaned up");

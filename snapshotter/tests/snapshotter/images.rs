@@ -3,31 +3,25 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::fixture::{self, Fixture, code, mounted, none, request, signal};
 use crate::golden::{Golden, LAYERS, pull, ready};
 use nix::sys::signal::Signal;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use tonic::Code;
-
-pub(crate) async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !check() {
-        assert!(started.elapsed() < limit, "{what}: not within {limit:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 #[tokio::test]
 async fn container_reads_image_and_writes_upper() {
     let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     let rafs = fixture.root().join("mnt/3");
-    eventually("a pulled image is mounted before a container asks for it", Duration::from_secs(60), || {
+    wait::until_async("a pulled image is mounted before a container asks for it", async || {
         fs::read_dir(&rafs).is_ok_and(|mut files| files.next().is_some())
     })
-    .await;
+    .await
+    .expect("in time");
     assert_eq!(fixture.nydusds().len(), 1);
     let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
     assert!(mounts[0].options.contains(&format!("lowerdir={}", rafs.display())), "{mounts:?}");
@@ -139,14 +133,16 @@ async fn dead_daemon_is_replaced() {
         let before = fixture.nydusds();
         signal(before[0], Signal::SIGKILL);
         let root = fixture.root();
-        eventually("the dead mount answers with an error", Duration::from_secs(60), || {
+        wait::until_async("the dead mount answers with an error", async || {
             fs::read_dir(old.path()).is_err() || fs::read(old.path().join("deep")).is_err()
         })
-        .await;
-        eventually("a new daemon mounts the image", Duration::from_secs(60), || {
+        .await
+        .expect("in time");
+        wait::until_async("a new daemon mounts the image", async || {
             fs::read_dir(root.join("mnt/3")).is_ok_and(|entries| entries.count() > 0) && fixture.nydusds() != before
         })
-        .await;
+        .await
+        .expect("in time");
         let fresh = mounted(&fixture.prepare(&format!("d{round}"), &image, none()).await.expect("prepared"));
         golden.compare(fresh.path());
     }
@@ -172,7 +168,9 @@ async fn reboot_remounts_image() {
     assert!(!unused.exists() && fixture.root().join("config/shared/3/config.json").exists());
     // The image is remounted without a request.
     let rafs = fixture.root().join("mnt/3");
-    eventually("mounting", Duration::from_secs(60), || fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0)).await;
+    wait::until_async("mounting", async || fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0))
+        .await
+        .expect("in time");
     assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
     golden.compare(mounted(&mounts).path());
     assert_eq!(fixture.nydusds().len(), 1);
@@ -239,7 +237,7 @@ async fn removal_unmounts_and_reclaims_cache() {
     fixture.cleanup().await.expect("cleaned up");
     assert!(copy.exists(), "an open blob stays");
     drop(lock);
-    eventually("unused blobs are deleted", Duration::from_secs(60), || cached(&fixture) == 0).await;
+    wait::until_async("unused blobs are deleted", async || cached(&fixture) == 0).await.expect("in time");
     assert_eq!(fixture.directories(), Vec::<String>::new());
     // The image can be pulled again.
     let image = pull(&mut fixture, &golden, "one").await;
@@ -279,15 +277,16 @@ async fn dedicated_mode_runs_daemon_per_image() {
     fixture.start().await;
     assert_eq!(fixture.nydusds(), both);
     signal(both[0], Signal::SIGKILL);
-    eventually("it is replaced", Duration::from_secs(60), || fixture.nydusds().len() == 2 && fixture.nydusds() != both)
-        .await;
+    wait::until_async("it is replaced", async || fixture.nydusds().len() == 2 && fixture.nydusds() != both)
+        .await
+        .expect("in time");
     for key in ["c", "d"] {
         golden.compare(mounted(&fixture.mounts(key).await.expect("mounts")).path());
     }
     for key in ["c", "one/sha256:top"] {
         fixture.remove(key).await.expect("removed");
     }
-    eventually("its daemon ends", Duration::from_secs(60), || fixture.nydusds().len() == 1).await;
+    wait::until_async("its daemon ends", async || fixture.nydusds().len() == 1).await.expect("in time");
     golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
 }
 
@@ -347,6 +346,7 @@ async fn removal_after_kill_leaves_no_mount() {
         let mut client = fixture.client.clone();
         let parent = image.clone();
         let asked = tokio::spawn(async move { client.prepare(request("c", &parent)).await.is_ok() });
+        // Time is the subject: each round kills at another moment, and any must be safe.
         tokio::time::sleep(Duration::from_millis(30 * (round + 1))).await;
         fixture.kill();
         let acked = asked.await.expect("the task ends with the server");

@@ -111,8 +111,8 @@ async fn rotated_secret_heals_reported_failures() {
     let cold = all.get(tokio::task::block_in_place(|| readable(&all))).expect("a read fails").clone();
     let metrics = crate::cache::metrics(&system).await;
     assert!(
-        metrics.contains(&format!("nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}} ")),
-        "{metrics}"
+        metrics.get(&format!("nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}}")).is_some(),
+        "{metrics:?}"
     );
     until("the Event", &fixture, || !api.events.lock().expect("not poisoned").is_empty()).await;
     let event = api.events.lock().expect("not poisoned")[0].clone();

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::fixture::{self, Fixture, code, labels, mounted, request, signal};
 use crate::golden::{Golden, pull, pull_as, ready};
@@ -14,6 +14,7 @@ use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use nix::sys::signal::Signal;
 use nydus_snapshotter::daemons::Process;
 use nydus_test_support::needs::{self, Need};
+use nydus_test_support::wait;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -150,9 +151,7 @@ impl DelayedNydusd {
 
     /// Waits until the wrapper runs.
     async fn wait_for_start(&self) {
-        while !self.dir.path().join("asked").exists() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait::until_async("the wrapper", async || self.dir.path().join("asked").exists()).await.expect("in time");
     }
 
     fn release(&self) {
@@ -181,7 +180,7 @@ async fn cancelled_prepare_leaves_key_free() {
     };
     cancel("c", fixture.client.clone()).await;
     let release = async {
-        // The retry usually arrives before the daemon starts.
+        // The delay is the fault. A retry that waits leaves no trace, and one that comes after it must succeed too.
         tokio::time::sleep(Duration::from_millis(200)).await;
         delayed.release();
     };
@@ -200,14 +199,12 @@ async fn cancelled_prepare_leaves_key_free() {
     }
     // Until the process is gone, the image counts as mounted and the call returns at once. This uses the snapshotter's own check, because a
     // command line disappears shortly before its process.
-    while killed.iter().any(|pid| Process::find(*pid).is_some()) {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until_async("the end of nydusd", async || killed.iter().all(|pid| Process::find(*pid).is_none()))
+        .await
+        .expect("in time");
     cancel("d", fixture.client.clone()).await;
     delayed.release();
-    while !fixture.log().contains("cancelled by the caller") {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    fixture.wait_for_log("cancelled by the caller").await;
     assert_eq!(code(fixture.stat("d").await), Code::NotFound);
     assert_eq!(fixture.directories().len(), 4, "two layers, the bootstrap, one container");
 }
@@ -276,12 +273,13 @@ async fn only_mounts_wait_for_hung_daemon() {
     fixture.remove(&image).await.expect("removed");
     fixture.cleanup().await.expect("cleaned up");
     signal(stuck[0], Signal::SIGCONT);
-    let started = Instant::now();
-    while fs::read_dir(fixture.root().join("mnt")).expect("there").count() > 0 {
+    // containerd cleans up after each garbage collection.
+    wait::until_async("the unmount", async || {
         fixture.cleanup().await.expect("cleaned up");
-        assert!(started.elapsed() < Duration::from_secs(60), "the image is still mounted");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        fs::read_dir(fixture.root().join("mnt")).expect("there").count() == 0
+    })
+    .await
+    .expect("in time");
 }
 
 /// Encodes an HTTP/2 frame.

@@ -100,7 +100,7 @@ fn concurrent_readers_share_fetch() {
         for _ in 0..12 {
             scope.spawn(|| sample.check(&blob, 0..50));
         }
-        eventually("all readers wait", || blob.counters().joined.get() == 11);
+        wait::until("all readers wait", || blob.counters().joined.get() == 11).unwrap();
         fixture.fake.gate.as_ref().unwrap().add_permits(100);
     });
     assert_eq!(fixture.requests(), 1);
@@ -184,10 +184,10 @@ fn cancelled_read_releases_claim_and_pin() {
         let blob = blob.clone();
         async move { blob.read(&mut [0], 0).await }
     });
-    eventually("the first read is sent", || fixture.fake.inflight.load(Ordering::SeqCst) == 1);
+    wait::until("the first read is sent", || fixture.fake.inflight.load(Ordering::SeqCst) == 1).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| sample.check(&blob, 0..10));
-        eventually("the second read joins", || blob.counters().joined.get() == 1);
+        wait::until("the second read joins", || blob.counters().joined.get() == 1).unwrap();
         assert_eq!(blob.view().layout.slot(0).pins(), 2);
         first.abort();
     });
@@ -272,7 +272,7 @@ fn removal_spares_open_blobs() {
     assert!(usage.bytes > 0);
     assert!(!usage.remove().unwrap() && usage.files.iter().all(|file| file.exists()));
     drop(blob);
-    eventually("the blob is closed", || usage.remove().unwrap());
+    wait::until("the blob is closed", || usage.remove().unwrap()).unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     sample.check(&fixture.open(&sample), 0..sample.len());
 }

@@ -98,7 +98,7 @@ fn start() -> (tempfile::TempDir, Fixture) {
 /// Lowers the quota to `chunks` and a half, and waits for the eviction.
 fn shrink(fixture: &Fixture, mounts: &Mounts, chunks: u64) {
     fixture.limit(quota(chunks * CHUNK + CHUNK / 2), mounts);
-    eventually("the quota holds", || allocated(fixture.store.dir()) <= chunks * CHUNK + CHUNK / 2);
+    wait::until("the quota holds", || allocated(fixture.store.dir()) <= chunks * CHUNK + CHUNK / 2).unwrap();
     // One eviction runs at a time.
     fixture.dir().prune(|_, _| false, 0).unwrap();
 }
@@ -151,7 +151,7 @@ fn chunks_without_source_stay() {
     let mounts = Mounts::default().with(&stranded, true).with(&other, true).failing(&stranded);
     let (old, new) = (fixture.fill(&stranded), fixture.fill(&other));
     fixture.limit(quota(4 * CHUNK), &mounts);
-    eventually("the other blob is evicted", || ready(&new).is_empty());
+    wait::until("the other blob is evicted", || ready(&new).is_empty()).unwrap();
     read(&other, &new, 0..8);
     assert_eq!((ready(&old).len(), ready(&new).len()), (8, 0), "nothing more is cached");
     assert_eq!(fixture.dir().history().uncached.get(), 8 * CHUNK);
@@ -166,11 +166,11 @@ fn quota_below_pinned_chunks_keeps_them() {
     let blob = fixture.fill(&sample);
     let (pin, mut buf) = (blob.view().pin(&(0..6 * CHUNK)), vec![0; 6 * CHUNK as usize]);
     fixture.limit(quota(2 * CHUNK), &Mounts::default().with(&sample, true));
-    eventually("the others are evicted", || ready(&blob).len() == 6 && allocated(dir.path()) < 7 * CHUNK);
+    wait::until("the others are evicted", || ready(&blob).len() == 6 && allocated(dir.path()) < 7 * CHUNK).unwrap();
     assert!(pin.try_read(&mut buf) && buf == sample.plain(0..6 * CHUNK));
     sample.check(&blob, 0..sample.len());
     drop(pin);
-    eventually("the quota holds", || allocated(dir.path()) <= 2 * CHUNK);
+    wait::until("the quota holds", || allocated(dir.path()) <= 2 * CHUNK).unwrap();
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn quota_zero_caches_nothing() {
     let blob = fixture.open(&new);
     (0..new.len()).step_by(4096).for_each(|at| new.check(&blob, at..at + 4096));
     assert_eq!(fixture.requests(), 4, "small reads of a chunk share its fetch");
-    eventually("the directory is empty", || std::fs::read_dir(dir.path()).unwrap().count() == 0);
+    wait::until("the directory is empty", || std::fs::read_dir(dir.path()).unwrap().count() == 0).unwrap();
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn closed_files_lose_their_last_chunks() {
     old.check(&blobs[0], 0..old.len());
     drop(blobs);
     fixture.limit(quota(0), &Mounts::default());
-    eventually("the files are gone", || !dir.path().join(format!("{}.blob.data", old.info.id)).exists());
+    wait::until("the files are gone", || !dir.path().join(format!("{}.blob.data", old.info.id)).exists()).unwrap();
     assert!(source.exists());
 }
 
@@ -252,23 +252,24 @@ fn shares_give_way_to_other_programs() {
             .unwrap();
     };
     leave(17);
-    eventually("unused data is gone", || counts()[2] == 0);
+    wait::until("unused data is gone", || counts()[2] == 0).unwrap();
     assert_eq!((counts(), fixture.dir().spare_room()), ([20, 40, 0], 0));
     leave(14);
-    eventually("16 % are free", || free() >= 16);
+    wait::until("16 % are free", || free() >= 16).unwrap();
     assert!(counts()[0] == 20 && counts()[1] > 20, "{:?}", counts());
     leave(3);
-    eventually("all that has a source is gone", || counts()[1] == 0);
+    wait::until("all that has a source is gone", || counts()[1] == 0).unwrap();
     assert_eq!(counts()[0], 20);
-    eventually("the eviction has ended", || allocated(fixture.store.dir()) < 21 * CHUNK);
+    wait::until("the eviction has ended", || allocated(fixture.store.dir()) < 21 * CHUNK).unwrap();
     leave(0);
-    eventually("the disk is not full", || free() >= 1);
+    wait::until("the disk is not full", || free() >= 1).unwrap();
     fixture.dir().prune(|_, _| false, 0).unwrap();
     assert!((12..20).contains(&counts()[0]), "no more is lost than needed: {:?}", counts());
-    eventually("only the working minimum is left", || {
+    wait::until("only the working minimum is left", || {
         leave(0);
         counts()[0] <= 10
-    });
+    })
+    .unwrap();
     assert!(counts()[0] >= 9, "{:?}", counts());
 }
 
@@ -278,10 +279,11 @@ fn full_disk_keeps_recent_chunks() {
     let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), sample(1, 40));
     fixture.limit(Limits::NONE, &Mounts::default().with(&sample, true));
     let blob = fixture.fill(&sample);
-    eventually("the last chunk is cached", || {
+    wait::until("the last chunk is cached", || {
         sample.check(&blob, sample.chunks[39].plain.clone());
         blob.is_ready(sample.chunks[39].plain.clone())
-    });
+    })
+    .unwrap();
 }
 
 #[test]
@@ -293,7 +295,8 @@ fn deleted_directory_is_released_and_recreated() {
     let blob = fixture.fill(&sample);
     std::fs::remove_dir_all(&dir).unwrap();
     let is_ours = |fd: std::fs::DirEntry| std::fs::read_link(fd.path()).is_ok_and(|file| file.starts_with(&dir));
-    eventually("the files are closed", || !std::fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_ours));
+    wait::until("the files are closed", || !std::fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_ours))
+        .unwrap();
     assert!(!dir.exists(), "an idle daemon creates nothing");
     read(&sample, &blob, 0..8);
     assert!(ready(&blob).len() == 8 && allocated(&dir) > 8 * CHUNK);
@@ -308,15 +311,16 @@ fn daemons_share_quota_and_order() {
     busy.limit(quota(24 * CHUNK), &Mounts::default().with(&used, true));
     let statuses = || std::fs::read_dir(dir.path().join("daemons")).unwrap().flatten().map(|it| it.path());
     let has_summary = |status| std::fs::read_to_string(status).unwrap().contains("\"evictable\":[");
-    eventually("they know each other", || statuses().filter(|it| has_summary(it.clone())).count() == 2);
+    wait::until("they know each other", || statuses().filter(|it| has_summary(it.clone())).count() == 2).unwrap();
     let new = busy.open(&used);
-    eventually("the image in use is cached", || {
+    wait::until("the image in use is cached", || {
         for chunk in &used.chunks {
             used.check(&new, chunk.plain.clone());
             assert!(allocated(dir.path()) <= 24 * CHUNK + 2 * 4096);
         }
         ready(&new).len() == 16
-    });
+    })
+    .unwrap();
     assert!((1..8).contains(&ready(&old).len()), "{:?}", ready(&old));
 }
 
@@ -366,7 +370,7 @@ fn readahead_stays_within_small_cache() {
     for chunk in &sample.chunks {
         sample.check(&blob, chunk.plain.clone());
         // The reader is slower than its source.
-        eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2);
+        wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2).unwrap();
     }
     assert!(fixture.dir().history().refetched.get() <= 12 * CHUNK, "{:?}", fixture.dir().history());
     assert!(blob.counters().prefetch_chunks.get() > 0);
@@ -380,7 +384,7 @@ fn lowered_quota_is_divided_among_daemons() {
         (fixture.fill(&sample), Mounts::default().with(&sample, true), fixture)
     });
     daemons.iter().rev().for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
-    eventually("the quota holds", || allocated(dir.path()) <= 16 * CHUNK);
+    wait::until("the quota holds", || allocated(dir.path()) <= 16 * CHUNK).unwrap();
     let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
     assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, in whichever image: {counts:?}");
 }
@@ -393,7 +397,7 @@ fn quota_zero_merges_small_requests() {
     let blob = fixture.open(&sample);
     for chunk in &sample.chunks {
         sample.check(&blob, chunk.plain.clone());
-        eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2);
+        wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2).unwrap();
     }
     assert!(fixture.requests() < 60, "{} requests", fixture.requests());
 }

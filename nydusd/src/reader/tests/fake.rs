@@ -100,6 +100,7 @@ impl Source for Fake {
                 }
                 Fault::Short => given.slice(..given.len() - 1),
                 Fault::Slow => {
+                    // The delay is the fault.
                     tokio::time::sleep(Duration::from_millis(2)).await;
                     given
                 }

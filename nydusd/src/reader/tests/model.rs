@@ -113,7 +113,7 @@ fn random_evictions_give_no_wrong_byte() {
                 }
             });
             fixture.limit(quota(sample.len() / 2), &mounts);
-            eventually("the quota holds", || allocated(dir.path()) <= sample.len() / 2);
+            wait::until("the quota holds", || allocated(dir.path()) <= sample.len() / 2).unwrap();
             evicted += fixture.dir().history().evicted.get();
             if rng.below(2) == 0 { fixture.end(blobs.into()) } else { fixture.kill(blobs.into()) }
         }

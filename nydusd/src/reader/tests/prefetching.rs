@@ -30,12 +30,13 @@ fn only_sequential_reads_trigger_readahead() {
     assert_eq!(of(&fixture, Urgency::Prefetch), []);
     sample.check(&blob, sample.chunks[4].plain.clone());
     let window = sample.chunks[5].plain.start..sample.chunks[12].plain.end;
-    eventually("the window is cached", || blob.is_ready(window.clone()));
+    wait::until("the window is cached", || blob.is_ready(window.clone())).unwrap();
     // Reading the marked chunk triggers the next window.
     sample.check(&blob, sample.chunks[5].plain.clone());
-    eventually("the next window is cached", || {
+    wait::until("the next window is cached", || {
         blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end)
-    });
+    })
+    .unwrap();
     assert_eq!(of(&fixture, Urgency::Demand).len(), 4);
 }
 
@@ -47,7 +48,7 @@ fn short_sequence_limits_readahead() {
     let blob = fixture.open(&sample);
     let idle = Arc::strong_count(&blob.fetcher);
     (0..2).for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
-    eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == idle);
+    wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == idle).unwrap();
     assert!(sample.chunks[9].stored.end - sample.chunks[2].stored.start > 2 << 20);
     assert!((1..=2 << 20).contains(&blob.counters().prefetch_bytes.get()));
 }
@@ -60,10 +61,10 @@ fn demand_precedes_neighbours() {
     let blob = fixture.open(&sample);
     // The gate admits one request, which is enough for the read.
     sample.check(&blob, sample.chunks[2].plain.start + 5..sample.chunks[2].plain.start + 10);
-    eventually("neighbours are requested", || fixture.requests() > 1);
+    wait::until("neighbours are requested", || fixture.requests() > 1).unwrap();
     assert!(!blob.is_ready(sample.chunks[3].plain.clone()));
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
-    eventually("neighbours are cached", || blob.is_ready(sample.chunks[3].plain.clone()));
+    wait::until("neighbours are cached", || blob.is_ready(sample.chunks[3].plain.clone())).unwrap();
     assert_eq!(of(&fixture, Urgency::Demand), [sample.chunks[2].stored.clone()]);
     let ahead: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!(ahead <= 300_000);
@@ -80,7 +81,7 @@ fn reader_takes_over_hung_prefetch() {
             let blob = blob.clone();
             async move { blob.prefetch(0..1).await }
         });
-        eventually("the prefetch is sent", || fixture.requests() == 1);
+        wait::until("the prefetch is sent", || fixture.requests() == 1).unwrap();
         sample.check(&blob, 0..100);
         assert_eq!(fixture.requests(), if hang { 2 } else { 1 });
         fixture.runtime().block_on(ahead).unwrap().unwrap();
@@ -136,7 +137,7 @@ fn recorder_keeps_first_read_order() {
         let reads = reads.clone();
         async move { reads.record().await }
     });
-    eventually("recording has started", || reads.is_on());
+    wait::until("recording has started", || reads.is_on()).unwrap();
     // From the source, from the cache, and twice.
     for at in [7, 9, 3, 7] {
         sample.check(&blob, sample.chunks[at].plain.clone());
@@ -160,7 +161,7 @@ fn bulk_stops_on_cancel_or_failures() {
     let stop = CancellationToken::new();
     let requests = fixture.requests();
     let task = fixture.runtime().spawn(bulk::run(hints, options, stop.clone()));
-    eventually("requests are sent", || fixture.requests() == requests + 2);
+    wait::until("requests are sent", || fixture.requests() == requests + 2).unwrap();
     stop.cancel();
     fixture.runtime().block_on(task).unwrap();
     fixture.fake.faults.lock().unwrap().clear();
@@ -174,6 +175,6 @@ fn ignored_ranges_fetch_whole_blob() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
-    eventually("the blob is cached", || blob.is_ready(0..sample.len()));
+    wait::until("the blob is cached", || blob.is_ready(0..sample.len())).unwrap();
     assert!(of(&fixture, Urgency::Prefetch).len() <= 2, "before and after the chunk that was there already");
 }

@@ -186,6 +186,7 @@ fn lock_of_dying_process_is_awaited() {
     let blob = a.open(&sample);
     sample.check(&blob, 0..sample.len());
     let dying = std::thread::spawn(move || {
+        // Time is the subject: the lock outlasts the first try to take it.
         std::thread::sleep(Duration::from_millis(50));
         a.kill(vec![blob]);
     });

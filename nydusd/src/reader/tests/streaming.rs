@@ -111,7 +111,7 @@ fn chunks_are_served_as_they_arrive() {
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
     let ahead = blob.clone();
     fixture.runtime().spawn(async move { ahead.prefetch(0..5).await });
-    eventually("the first chunks are cached", || blob.is_ready(0..sample.chunks[3].plain.end));
+    wait::until("the first chunks are cached", || blob.is_ready(0..sample.chunks[3].plain.end)).unwrap();
     sample.check(&blob, sample.chunks[3].plain.clone());
     assert!(!blob.is_ready(sample.chunks[4].plain.clone()));
     assert_eq!(fixture.requests(), 1);
