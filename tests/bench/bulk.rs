@@ -10,11 +10,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::wait;
 use nydus_tests::cluster::noise;
 use nydus_tests::needs::program;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::start_mirror;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, cpu_seconds, free_port, run as run_command};
+use nydus_tests::process::{Process, bin, cpu_seconds, free_port, run as run_command};
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -112,7 +114,7 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     if is_picked("hit") {
         fixture.compare_hits(rounds)?;
     }
-    fixture.nginx.stop(READY_TIMEOUT)?;
+    fixture.nginx.stop(wait::PATIENCE)?;
     Ok(())
 }
 
@@ -138,21 +140,13 @@ impl Fixture {
         let mut command = Command::new("nginx");
         command.args(["-e", "stderr", "-c"]).arg(scratch.path().join("nginx.conf"));
         let mut nginx = Process::start("nginx", command, &scratch.path().join("nginx.log"))?;
-        nginx.wait_until(READY_TIMEOUT, || TcpStream::connect(&host).is_ok())?;
+        nginx.wait_until(|| TcpStream::connect(&host).is_ok())?;
         let (blob, far) = (format!("/v2/model/blobs/sha256:{}", id.display()), ThrottlingProxy::open(&host, FAR)?);
         Ok(Self { size, bootstrap, blob, host, far, nginx, scratch })
     }
 
-    /// Returns the mirror and its address.
-    fn mirror(dir: &Path, registry: &str) -> Result<(Process, String)> {
-        let (address, health, config) = (format!("127.0.0.1:{}", free_port()?), free_port()?, dir.join("p2p.toml"));
-        let text = format!(
-            "listen = {address:?}\nhealth_listen = \"127.0.0.1:{health}\"\nmetrics_listen = \"127.0.0.1:0\"\ndata_dir = {:?}\n\
-             keep_free = \"0%\"\ndefault_registry = {registry:?}\n[[registry]]\nname = {registry:?}\nurl = \"http://{registry}\"\n",
-            dir.join("p2p")
-        );
-        std::fs::write(&config, text)?;
-        Ok((start_mirror(dir, &config, health, &[])?, address))
+    fn mirror(dir: &Path, registry: &str) -> Result<Mirror> {
+        start_mirror(dir, Config::any_ports().default_registry(registry), &[])
     }
 
     /// With `settles`, it waits for the mirror to offload its copy.
@@ -160,8 +154,8 @@ impl Fixture {
         let (registry, size) = if is_far { (&self.far.host, FAR_SIZE) } else { (&self.host, self.size) };
         // Each round takes its baseline from the page cache.
         curl(&format!("http://{}{}", self.host, self.blob), Path::new("/dev/null"))?;
-        let mut mirror = (stack == Stack::Mirror).then(|| Self::mirror(dir, registry)).transpose()?;
-        let mirrors: Vec<_> = mirror.iter().map(|(_, address)| json!({"host": format!("http://{address}")})).collect();
+        let mirror = (stack == Stack::Mirror).then(|| Self::mirror(dir, registry)).transpose()?;
+        let mirrors: Vec<_> = mirror.iter().map(|mirror| json!({"host": mirror.url()})).collect();
         let config = json!({"mode": "direct", "device": {
             "backend": {"type": "registry", "config": {"scheme": "http", "host": registry, "repo": "model", "mirrors": mirrors}},
             "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
@@ -191,29 +185,28 @@ impl Fixture {
         nix::unistd::sync();
         let in_mount = if stack == Stack::Curl { 0 } else { resident(&file)? };
         row.memory.push(copies(dir, size, resident)? + in_mount as f64 / size as f64);
-        if let Some((mirror, _)) = mirror.as_mut().filter(|_| settles) {
-            mirror.wait_until(READY_TIMEOUT, || {
-                std::fs::read_to_string(dir.join("p2p.log")).is_ok_and(|log| log.contains("offloaded"))
-            })?;
+        if let Some(mirror) = mirror.as_ref().filter(|_| settles) {
+            mirror.wait_for_log(&["offloaded"])?;
         }
-        let daemons = mounted.iter().map(|it| &it.process).chain(mirror.iter().map(|(process, _)| process));
-        let daemons = daemons.map(|process| cpu_seconds(process.pid())).sum::<Result<f64>>()?;
+        let daemons = mounted.iter().map(|it| it.process.pid()).chain(mirror.iter().map(Mirror::pid));
+        let daemons = daemons.map(cpu_seconds).sum::<Result<f64>>()?;
         row.cpu.push(if stack == Stack::Curl { reader } else { daemons } / size as f64 * f64::from(1 << 30));
         row.disk.push(copies(dir, size, |file| Ok(file.metadata()?.blocks() * 512))?);
         Ok(())
     }
 
     fn compare_hits(&self, rounds: usize) -> Result<()> {
-        let (_mirror, address) = Self::mirror(&self.scratch.dir("hits")?, &self.host)?;
+        let mirror = Self::mirror(&self.scratch.dir("hits")?, &self.host)?;
+        let address = &mirror.listen;
         let (mut nginx, mut mirror) = (Series::default(), Series::default());
         let time = |host: &str| {
             let begin = Instant::now();
             curl(&format!("http://{host}{}", self.blob), Path::new("/dev/null")).map(|()| begin.elapsed().as_secs_f64())
         };
-        let [miss, first, second] = [time(&address)?, time(&address)?, time(&address)?];
+        let [miss, first, second] = [time(address)?, time(address)?, time(address)?];
         for _ in 0..2 * rounds {
             nginx.push(time(&self.host)?);
-            mirror.push(time(&address)?);
+            mirror.push(time(address)?);
         }
         println!("\nThe whole blob from the mirror: a miss {miss:.2} s, the next two {first:.2} and {second:.2} s.");
         println!("In demand: {mirror} s, and from nginx {nginx} s: {:.2}.", mirror.ratio(&nginx));

@@ -110,7 +110,7 @@ impl Alternative {
         if records {
             let (profiles, again) = (dir.join("cache/profiles"), dir.join("learned"));
             let learned = || nydus_tests::node::cache::has_profile(&profiles);
-            mounted.process.wait_until(process::READY_TIMEOUT, learned)?;
+            mounted.process.wait_until(learned)?;
             drop(mounted);
             config["device"]["cache"]["config"]["work_dir"] = json!(again.join("cache"));
             std::fs::create_dir_all(again.join("cache"))?;

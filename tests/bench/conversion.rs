@@ -142,6 +142,7 @@ impl Row {
             if let Some(status) = child.try_wait()? {
                 break status;
             }
+            // The interval between two samples.
             std::thread::sleep(Duration::from_millis(10));
         };
         ensure!(status.success(), "{} ended with {status}", program.display());

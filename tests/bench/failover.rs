@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below, run as run_command};
+use nydus_test_support::wait;
+use nydus_tests::process::{Process, bin, kill_all_below, run as run_command};
 use nydus_tests::scratch::Scratch;
 use nydusd::api::cache::CacheChange;
 use nydusd::api::{Client, MountRequest};
@@ -71,7 +72,7 @@ impl Daemon {
         let mut command = Command::new(bin("nydusd")?);
         command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
         let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-        nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+        nydusd.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
         let backend = json!({"type": "localfs", "config": {"dir": blobs}});
         let cache = json!({"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}});
         let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
@@ -103,16 +104,14 @@ impl Daemon {
             let sent = Instant::now();
             statvfs(&self.mount)?;
             longest = longest.max(sent.elapsed());
-            ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", self.dir.display());
+            ensure!(begin.elapsed() < wait::PATIENCE, "no successor took over; the log is in {}", self.dir.display());
         }
         Ok(longest.as_secs_f64())
     }
 
     pub(crate) async fn stop(self) -> Result<()> {
         kill(Pid::from_raw(self.pid()?.cast_signed()), Signal::SIGTERM)?;
-        while self.holder.status().is_ok() || self.socket.exists() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait::until_async("the end of nydusd", async || self.holder.status().is_err() && !self.socket.exists()).await?;
         kill_all_below(&self.dir);
         Ok(())
     }

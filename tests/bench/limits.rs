@@ -4,11 +4,13 @@
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::mirror::Config;
+use nydus_test_support::wait;
 use nydus_tests::node::start_mirror;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, run as run_command};
+use nydus_tests::process::{Process, bin, run as run_command};
 use nydus_tests::scratch::Scratch;
 use nydusd::api::{Client, MountRequest};
 use serde_json::json;
@@ -66,7 +68,7 @@ async fn readers(
     let mut command = Command::new(bin("nydusd")?);
     command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket);
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-    nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    nydusd.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let backend = json!({"type": "registry", "config": {"scheme": "http", "host": registry, "repo": "silent"}});
     let cache = json!({"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}});
     let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
@@ -82,7 +84,7 @@ async fn readers(
     }
     let mut reader = reader(&client, &mount.join("1/last"), &[]).await?;
     let begin = Instant::now();
-    ensure!(nydusd.stop(READY_TIMEOUT)?, "nydusd did not exit");
+    ensure!(nydusd.stop(wait::PATIENCE)?, "nydusd did not exit");
     ended.push(begin.elapsed().as_secs_f64());
     reader.wait()?;
     Ok(())
@@ -94,30 +96,16 @@ async fn reader(client: &Client, file: &Path, options: &[&str]) -> Result<Child>
     let mut command = Command::new("dd");
     command.arg(format!("if={}", file.display())).args(["of=/dev/null", "bs=64k"]).args(options);
     let reader = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("starting dd")?;
-    let begin = Instant::now();
-    while client.inflight().await?.len() <= before {
-        ensure!(begin.elapsed() < READY_TIMEOUT, "nydusd received no request");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until_async("the request", async || anyhow::Ok(client.inflight().await?.len() > before)).await?;
     Ok(reader)
 }
 
 /// Measures how long the mirror takes to respond with an error.
 fn mirror(dir: &Path, registry: &str, rounds: usize) -> Result<Series> {
-    let (port, health) = (free_port()?, free_port()?);
-    let config = dir.join("p2p.toml");
-    std::fs::write(
-        &config,
-        format!(
-            "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{health}\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-             data_dir = \"{}\"\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
-            dir.display()
-        ),
-    )?;
-    let _mirror = start_mirror(dir, &config, health, &[])?;
+    let mirror = start_mirror(dir, Config::any_ports().registry(registry), &[])?;
     let mut series = Series::default();
     for round in 0..rounds {
-        let url = format!("http://127.0.0.1:{port}/v2/silent/blobs/sha256:{round:064x}?ns={registry}");
+        let url = format!("{}/v2/silent/blobs/sha256:{round:064x}?ns={registry}", mirror.url());
         let begin = Instant::now();
         let status =
             run_command(Command::new("curl").args(["-s", "-r", "0-9", "-o", "/dev/null", "-w", "%{http_code}", &url]))?;

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_tests::cluster::SECRET;
 use nydus_tests::process::memory::{Memory, memory_usage};
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, run as run_command};
+use nydus_tests::process::{bin, run as run_command};
 use nydus_tests::registry::blob_server::BlobServer;
 use nydus_tests::scratch::Scratch;
 
@@ -30,30 +32,29 @@ pub(crate) fn run() -> Result<()> {
     println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
     for (name, in_cluster) in [("alone", false), ("with `[swarm]`", true)] {
         let scratch = Scratch::new("many-blobs")?;
-        let (dir, port) = (scratch.path(), free_port()?);
-        configure(dir, port, &registry.host, in_cluster)?;
-        let mut mirror = start(dir, port)?;
-        read_all(port, &digests)?;
+        let dir = scratch.path();
+        let mut mirror = start(dir, &registry.host, in_cluster)?;
+        read_all(&mirror.listen, &digests)?;
         std::thread::sleep(SETTLE_TIME);
-        let megabytes = |mirror: &Process| -> Result<f64> {
+        let megabytes = |mirror: &Mirror| -> Result<f64> {
             Ok(memory_usage(mirror.pid().as_raw().unsigned_abs(), Memory::Anonymous).context("the mirror has ended")?
                 as f64
                 / 1e6)
         };
         let (descriptors, memory) =
             (std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count(), megabytes(&mirror)?);
-        ensure!(mirror.stop(READY_TIMEOUT)?, "the mirror did not exit");
+        mirror.stop()?;
         let du = run_command(Command::new("du").args(["-s", "-B1"]).arg(dir.join("data")))?;
         let disk: f64 = du.split_whitespace().next().context("du prints a number")?.parse()?;
 
         registry.take_sent();
         let begin = Instant::now();
-        let mirror = start(dir, port)?;
-        read_all(port, &digests[..1])?;
+        mirror.restart()?;
+        read_all(&mirror.listen, &digests[..1])?;
         let seconds = begin.elapsed().as_secs_f64();
         std::thread::sleep(SETTLE_TIME);
         let restarted = megabytes(&mirror)?;
-        read_all(port, &digests)?;
+        read_all(&mirror.listen, &digests)?;
         ensure!(registry.take_sent().is_empty(), "blobs were fetched again after the restart");
         let ratio = disk / (count * BLOB_SIZE) as f64;
         println!(
@@ -64,39 +65,26 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-fn configure(dir: &Path, port: u16, registry: &str, in_cluster: bool) -> Result<()> {
-    let (data, key) = (dir.join("data"), dir.join("key"));
-    nydus_backend::private::write(&key, "07".repeat(32))?;
-    let swarm =
-        format!("[swarm]\nlisten = \"127.0.0.1:0\"\ngossip_listen = \"127.0.0.1:0\"\ncluster_key_file = {key:?}\n");
-    let text = format!(
-        "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\ndata_dir = {data:?}\n\
-         keep_free = \"0%\"\nlog_level = \"warn\"\ndefault_registry = {registry:?}\n\
-         [[registry]]\nname = {registry:?}\nurl = \"http://{registry}\"\n{}",
-        if in_cluster { &swarm } else { "" }
-    );
-    Ok(std::fs::write(dir.join("p2p.toml"), text)?)
-}
-
-fn start(dir: &Path, port: u16) -> Result<Process> {
+fn start(dir: &Path, registry: &str, in_cluster: bool) -> Result<Mirror> {
+    let mut config = Config::any_ports().log_level("warn").default_registry(registry);
+    if in_cluster {
+        config = config.swarm(SECRET, &[], "");
+    }
     let mut command = Command::new("prlimit");
     command.arg(format!("--nofile={DESCRIPTORS}:{DESCRIPTORS}")).arg(bin("nydus-p2p")?);
-    command.arg("--config").arg(dir.join("p2p.toml"));
-    let mut mirror = Process::start("nydus-p2p", command, &dir.join("p2p.log"))?;
-    mirror.wait_until(READY_TIMEOUT, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())?;
-    Ok(mirror)
+    Mirror::start(command, dir, &config)
 }
 
-fn read_all(port: u16, digests: &[String]) -> Result<()> {
+fn read_all(address: &str, digests: &[String]) -> Result<()> {
     std::thread::scope(|scope| {
         let shares = digests.chunks(digests.len().div_ceil(CALLERS).max(1));
-        let callers: Vec<_> = shares.map(|share| scope.spawn(move || read(port, share))).collect();
+        let callers: Vec<_> = shares.map(|share| scope.spawn(move || read(address, share))).collect();
         callers.into_iter().try_for_each(|caller| caller.join().ok().context("a caller panicked")?)
     })
 }
 
-fn read(port: u16, digests: &[String]) -> Result<()> {
-    let mut stream = BufReader::new(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?);
+fn read(address: &str, digests: &[String]) -> Result<()> {
+    let mut stream = BufReader::new(TcpStream::connect(address)?);
     for digest in digests {
         stream.get_mut().write_all(format!("GET /v2/many/blobs/{digest} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())?;
         let mut head = String::new();

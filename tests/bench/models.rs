@@ -9,13 +9,15 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_test_support::sources::answer::Answer;
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::hub::Hub;
+use nydus_test_support::wait;
+use nydus_tests::cluster::SECRET;
 use nydus_tests::cluster::network::{NETNS, VirtualNet};
 use nydus_tests::needs::met;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, run as run_command};
+use nydus_tests::process::{bin, run as run_command};
 use nydus_tests::scratch::Scratch;
 use serde_json::Value;
 
@@ -113,25 +115,14 @@ fn nydusctl(dir: &Path, words: &[&str]) -> Result<Command> {
 }
 
 impl Lab {
-    fn mirror(&self, node: usize, dir: &Path) -> Result<Process> {
-        let key = self.scratch.path().join("cluster.key");
-        nydus_backend::private::write(&key, "5f".repeat(32))?;
-        let (data, hub, seeds) = (
-            dir.join("p2p"),
-            self.hub.server.url(),
-            Vec::from_iter((node > 0).then(|| self.net.address(0).to_string())),
-        );
-        let config = format!(
-            "data_dir = {data:?}\nkeep_free = \"0%\"\n[swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\n\
-             [[source]]\nname = \"hub\"\nkind = \"huggingface\"\nurl = {hub:?}\n"
-        );
-        std::fs::write(dir.join("p2p.toml"), config)?;
-        let mut command = self.net.command(node, bin("nydus-p2p")?);
-        command.arg("--config").arg(dir.join("p2p.toml"));
-        let mut mirror = Process::start("nydus-p2p", command, &dir.join("log"))?;
-        let metrics = || self.net.inside(node, || Ok(Answer::to("GET", "http://127.0.0.1:4002/metrics", &[])?));
-        let line = format!("nydus_p2p_swarm_members {}\n", node + 1);
-        mirror.wait_until(READY_TIMEOUT, || metrics().is_ok_and(|answer| answer.text().contains(&line)))?;
+    fn mirror(&self, node: usize, dir: &Path) -> Result<Mirror> {
+        let seeds = Vec::from_iter((node > 0).then(|| self.net.address(0).to_string()));
+        let config = Config::default_ports()
+            .source("hub", "huggingface", &self.hub.server.url())
+            .set("data_dir", dir.join("p2p"))
+            .swarm(SECRET, &seeds, "");
+        let mirror = Mirror::start(self.net.command(node, bin("nydus-p2p")?), dir, &config)?;
+        mirror.wait_for_members(node + 1)?;
         Ok(mirror)
     }
 
@@ -141,12 +132,12 @@ impl Lab {
         let mut mirror = self.mirror(1, scratch.path())?;
         nix::unistd::sync();
         self.net.inside(1, || work(scratch.path()))?;
-        mirror.stop(READY_TIMEOUT)?;
+        mirror.stop()?;
         Ok(())
     }
 
     fn volumes(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
-        let mut stack = Stack::of_mirror(&dir.join("stack"), MIRROR)?;
+        let stack = Stack::of_mirror(&dir.join("stack"), MIRROR)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (cri, volumes) = (
             runtime.block_on(stack.cri())?,
@@ -197,9 +188,10 @@ impl Lab {
         // Every volume shows the pages of the one mount below them.
         rows.memory.push(copies(&[caches[0], caches[1], "stack/snap/mnt/1"], resident)?);
         let is_offloaded = || {
-            std::fs::read_to_string(dir.join("log")).is_ok_and(|log| log.matches("offloaded").count() as u64 >= FILES)
+            std::fs::read_to_string(dir.join("p2p.log"))
+                .is_ok_and(|log| log.matches("offloaded").count() as u64 >= FILES)
         };
-        stack.snapshotter.as_mut().context("a snapshotter")?.wait_until(READY_TIMEOUT * 2, is_offloaded)?;
+        wait::within(2 * wait::PATIENCE, "the offload", is_offloaded)?;
         rows.disk.push(copies(&caches, on_disk)?);
         run_command(Command::new("umount").args(&volumes)).map(drop)
     }

@@ -8,7 +8,6 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use nydus_tests::node::runner::Runner;
 use nydus_tests::node::{Node, Setup, SwarmSettings};
-use nydus_tests::process::READY_TIMEOUT;
 
 use crate::fixture::{Fixture, LINK, Variant, Workload};
 use crate::series::Series;
@@ -32,7 +31,7 @@ async fn cluster(fixture: &Fixture, dir: &Path, size: usize) -> Result<Vec<(Node
         let runner = fixture.runner(&node.containerd, "nydus").await?;
         nodes.push((node, runner));
     }
-    nodes.iter().try_for_each(|(node, _)| node.wait_for_members(size))?;
+    nodes.iter().try_for_each(|(node, _)| node.mirror.wait_for_members(size))?;
     Ok(nodes)
 }
 
@@ -72,7 +71,7 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
                     .filter_map(|line| line.rsplit("size=").next()?.parse::<u64>().ok())
                     .sum();
             } else if number == 1 {
-                node.snapshotter.wait_until(READY_TIMEOUT, || nydus_tests::node::cache::has_profile(&profiles))?;
+                node.snapshotter.wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
             }
         }
     }

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::cluster::network::NETNS;
 use nydus_tests::cluster::{Cluster, ClusterOptions, Endpoint, REPOSITORY, Seeds, noise};
 use nydus_tests::image::converted::Converted;
@@ -66,9 +67,9 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         command.arg(format!("{}/{REPOSITORY}:{tag}", cluster.host(Endpoint::Public)));
         let mut preheat = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         // By then all nodes are receiving.
-        while (cluster.traffic() - before).bytes < PREHEATED as u64 / 4 && preheat.try_wait()?.is_none() {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait::until("a quarter of the preheat", || {
+            anyhow::Ok((cluster.traffic() - before).bytes >= PREHEATED as u64 / 4 || preheat.try_wait()?.is_some())
+        })?;
         meanwhile.push(start(1)?);
         ensure!(preheat.try_wait()?.is_none(), "the preheat has ended before the start");
         ensure!(preheat.wait()?.success(), "the preheat has failed\n{}", cluster.decisions());

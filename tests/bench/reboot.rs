@@ -10,9 +10,10 @@ use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{
     CommitSnapshotRequest, ListSnapshotsRequest, MountsRequest, PrepareSnapshotRequest,
 };
+use nydus_test_support::wait;
 use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::node::stack::snapshots;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below};
+use nydus_tests::process::{Process, bin, kill_all_below};
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
 use tonic::transport::Channel;
@@ -86,10 +87,11 @@ impl Node {
                 return Ok(());
             }
             ensure!(
-                begin.elapsed() < READY_TIMEOUT,
+                begin.elapsed() < wait::PATIENCE,
                 "the snapshotter does not serve; its log is in {}",
                 self.dir.display()
             );
+            // The start is timed, so the pauses do not grow.
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }
@@ -137,7 +139,8 @@ impl Node {
     fn wait_for_all(&mut self) -> Result<()> {
         let mounts = self.dir.join("r/mnt");
         let snapshotter = self.snapshotter.as_mut().context("the snapshotter runs")?;
-        snapshotter.wait_until(READY_TIMEOUT, || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
+        wait::promptly("all mounts", || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
+            .with_context(|| snapshotter.log())
     }
 }
 

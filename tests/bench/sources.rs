@@ -3,20 +3,21 @@
 //! `SIZES=1000,800,5000` are the MB of the model, the MB of all wheels, and the number of small files. Each round has new mirrors with
 //! default settings. Clients without mirrors wait only for the origin's link, and are measured once.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::sources::answer::Answer;
 use nydus_test_support::sources::clients::{self, User};
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::hub::Hub;
 use nydus_test_support::sources::index::Index;
+use nydus_tests::cluster::SECRET;
 use nydus_tests::cluster::crowd::in_parallel;
 use nydus_tests::cluster::network::{NETNS, VirtualNet};
 use nydus_tests::needs::met;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin};
+use nydus_tests::process::bin;
 use nydus_tests::scratch::Scratch;
 
 use crate::series::Series;
@@ -190,33 +191,18 @@ impl Lab<'_> {
     /// Runs `work` while the first nodes have new mirrors.
     fn with_mirrors<T>(&self, nodes: usize, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let scratch = Scratch::new("sources")?;
-        let key = scratch.path().join("cluster.key");
-        std::fs::write(&key, "5f".repeat(32))?;
-        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+
         let launch = |node: usize| {
             let dir = scratch.dir(&format!("node{node}"))?;
-            let (data, hub, index) = (dir.join("data"), self.hub.server.url(), self.index.server.url());
             let seeds = Vec::from_iter((node > 0).then(|| self.net.address(0).to_string()));
-            let config = format!(
-                "data_dir = {data:?}\nkeep_free = \"0%\"\n[swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\n\
-                 [[source]]\nname = \"hub\"\nkind = \"huggingface\"\nurl = {hub:?}\n\
-                 [[source]]\nname = \"pypi\"\nkind = \"pypi\"\nurl = {index:?}\n"
-            );
-            std::fs::write(dir.join("p2p.toml"), config)?;
-            let mut command = self.net.command(node, bin("nydus-p2p")?);
-            command.arg("--config").arg(dir.join("p2p.toml"));
-            Process::start("nydus-p2p", command, &dir.join("log"))
+            let config = Config::default_ports()
+                .source("hub", "huggingface", &self.hub.server.url())
+                .source("pypi", "pypi", &self.index.server.url())
+                .swarm(SECRET, &seeds, "");
+            Mirror::start(self.net.command(node, bin("nydus-p2p")?), &dir, &config)
         };
-        let mut mirrors = (0..nodes).map(launch).collect::<Result<Vec<_>>>()?;
-        for (node, mirror) in mirrors.iter_mut().enumerate() {
-            let metrics = || self.net.inside(node, || Ok(Answer::to("GET", "http://127.0.0.1:4002/metrics", &[])?));
-            let line = format!("nydus_p2p_swarm_members {nodes}\n");
-            mirror
-                .wait_until(READY_TIMEOUT, || metrics().is_ok_and(|answer| answer.text().contains(&line)))
-                .with_context(|| format!("waiting for node {node} to count {nodes} members"))?;
-        }
-        let result = work();
-        mirrors.iter_mut().try_for_each(Process::crash)?;
-        result
+        let mirrors = (0..nodes).map(launch).collect::<Result<Vec<_>>>()?;
+        mirrors.iter().try_for_each(|mirror| mirror.wait_for_members(nodes))?;
+        work()
     }
 }

@@ -117,13 +117,13 @@ async fn learn(fixture: &Fixture, workload: &Workload, dir: &Path) -> Result<Lea
     runner.time(&image, &workload.command).await?;
     let read = api(&mut node)?.prefetch_metrics(None).await?;
     let profiles = dir.join("cache/profiles");
-    node.snapshotter.wait_until(process::READY_TIMEOUT, || nydus_tests::node::cache::has_profile(&profiles))?;
+    node.snapshotter.wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
     Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 
 fn api(node: &mut Node) -> Result<Client> {
     let socket = node.dir.join("snap/socket/shared/api.sock");
-    node.snapshotter.wait_until(process::READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    node.snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(Client::new(&socket))
 }
 
@@ -151,7 +151,7 @@ impl Trial<'_> {
                 let first =
                     neighbor.insert(Node::start(&dir.join("1"), &Setup { member: Some(member), ..setup.clone() })?);
                 self.start(&fixture.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
-                first.mirror.wait_until(process::READY_TIMEOUT, || dir.join("1/p2p/documents").exists())?;
+                first.mirror.until("the profile", || dir.join("1/p2p/documents").exists())?;
             }
             Stack::Direct | Stack::Mirror => {}
         }
@@ -161,7 +161,7 @@ impl Trial<'_> {
             run_command(Command::new("cp").arg("-r").arg(&self.learned.profiles).arg(dir.join("cache")))?;
         }
         let mut node = Node::start(&dir, &setup)?;
-        neighbor.iter().chain(neighbor.as_ref().map(|_| &node)).try_for_each(|node| node.wait_for_members(2))?;
+        neighbor.iter().chain(neighbor.as_ref().map(|_| &node)).try_for_each(|node| node.mirror.wait_for_members(2))?;
         let runner = fixture.runner(&node.containerd, "nydus").await?;
         let traces = std::env::var_os("TRACES").filter(|_| case.stack != Stack::Other);
         if traces.is_some() {

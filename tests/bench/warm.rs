@@ -10,9 +10,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
+use nydus_test_support::wait;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{READY_TIMEOUT, run as run_command};
+use nydus_tests::process::run as run_command;
 use nydus_tests::scratch::mounts_below;
 
 use crate::fixture::{Fixture, Variant};
@@ -55,13 +56,12 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         runner.pull(&image).await?;
         let is_complete =
             |report: &serde_json::Value| report["directories"][0]["complete"].to_string().contains("true");
-        let begin = Instant::now();
-        while !node.nydusd("/api/v1/cache")?.iter().any(is_complete)
-            || (erofs && mounts_below(&node.dir.join("snap/erofs")).is_empty())
-        {
-            ensure!(begin.elapsed() < READY_TIMEOUT, "the image is not ready: {}", node.snapshotter.log());
+        let is_ready = async || {
             runner.time(&image, command).await?;
-        }
+            let is_mounted = !erofs || !mounts_below(&node.dir.join("snap/erofs")).is_empty();
+            anyhow::Ok(is_mounted && node.nydusd("/api/v1/cache")?.iter().any(is_complete))
+        };
+        wait::until_async("the complete image", is_ready).await.with_context(|| node.snapshotter.log())?;
         mounts.push(Mount::new(&node.containerd, "nydus", &fixture.dir(&format!("warm-root-{erofs}"))?)?);
         nodes.push(node);
     }

@@ -1,4 +1,6 @@
 //! Injects each kind of fault, detects that a read has hit it, and clears it.
+//!
+//! Time is the subject here: each sleep is the moment or the length of a fault.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -246,11 +248,11 @@ impl ActiveFault {
                 proxy.store_faults().set(ResponseFault::None);
             }
             Kind::TokensShort => proxy.set_lifetimes(TOKEN_LIFETIME, URL_LIFETIME),
-            Kind::MirrorKilled => testbed.node.restart_mirror()?,
+            Kind::MirrorKilled => testbed.node.mirror.restart()?,
             Kind::MirrorWedged => kill(testbed.node.mirror.pid(), Signal::SIGCONT)?,
             Kind::AllSourcesGone => {
                 proxy.unblock();
-                testbed.node.restart_mirror()?;
+                testbed.node.mirror.restart()?;
             }
             Kind::SnapshotterKilled | Kind::NydusdAndSnapshotterKilled => testbed.node.restart_snapshotter()?,
             Kind::ContainerdKilled => testbed.node.containerd.restart()?,

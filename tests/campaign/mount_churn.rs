@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;
 use nydus_snapshotter::daemons::bootstrap;
 use nydus_snapshotter::layout::Layout;
+use nydus_test_support::wait;
 use nydusd::api::{Client, MountRequest};
 
 use crate::checker::LIMIT;
@@ -27,6 +28,7 @@ pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Resul
         let name = format!("extra-{:x}", rng.next());
         for wanted in [true, false] {
             let kill = async {
+                // The moment of the kill is random.
                 tokio::time::sleep(Duration::from_millis(rng.below(30))).await;
                 testbed.kill_nydusd().await
             };
@@ -44,17 +46,19 @@ pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Resul
 
 /// Mounts or unmounts an image, with retries, because a response may be lost.
 async fn set_mounted(client: &Client, name: &str, request: &MountRequest, wanted: bool) -> Result<()> {
-    let (begin, path) = (Instant::now(), format!("/{name}"));
-    loop {
+    let begin = Instant::now();
+    let path = format!("/{name}");
+    wait::until_async("the change of the mount", async || {
         let answer = if wanted { client.mount(&path, request).await } else { client.umount(&path).await };
         let info = client.info().await;
         let mounted = info.as_ref().ok().and_then(|info| Some(info.backend_collection.as_ref()?.contains_key(&path)));
         if mounted == Some(wanted) {
-            return Ok(());
+            return Ok(true);
         }
         ensure!(begin.elapsed() < LIMIT, "nydusd responded {answer:?}, and then {info:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        Ok(false)
+    })
+    .await
 }
 
 async fn read(path: &Path, sum: &str) -> Result<()> {

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::bin;
@@ -94,10 +95,12 @@ impl Testbed {
             testbed.container = None;
         }
         let lower = format!("lowerdir={}/snap/erofs/", dir.display());
-        while erofs && !std::fs::read_to_string("/proc/self/mountinfo")?.contains(&lower) {
-            ensure!(Instant::now() < deadline, "no container is on EROFS");
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            testbed.move_readers(deadline).await?;
+        if erofs {
+            let is_on_erofs = async || {
+                testbed.move_readers(deadline).await?;
+                anyhow::Ok(std::fs::read_to_string("/proc/self/mountinfo")?.contains(&lower))
+            };
+            wait::until_async("a container on EROFS", is_on_erofs).await?;
         }
         Ok(testbed)
     }
@@ -108,19 +111,16 @@ impl Testbed {
 
     /// Kills every nydusd, waiting until at least one runs.
     pub(crate) async fn kill_nydusd(&self) -> Result<()> {
-        let begin = Instant::now();
-        loop {
+        let killed = wait::until_async("a nydusd", async || {
             let mut pids = self.node.nydusd_pids();
             // A process that is exiting may be gone already.
             pids.retain(|pid| kill(*pid, Signal::SIGKILL).is_ok());
-            if !pids.is_empty() {
-                *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = pids;
-                self.shared.checker.count_kill(Victim::Nydusd);
-                return Ok(());
-            }
-            ensure!(begin.elapsed() < WAIT_TIMEOUT, "no nydusd runs");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            (!pids.is_empty()).then_some(pids)
+        });
+        let killed = killed.await?;
+        *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = killed;
+        self.shared.checker.count_kill(Victim::Nydusd);
+        Ok(())
     }
 
     fn holders(&self) -> Vec<HolderClient> {
@@ -129,15 +129,11 @@ impl Testbed {
 
     /// Waits until nydusd serves and its holder responds.
     pub(crate) async fn wait_for_holder(&self) -> Result<()> {
-        let begin = Instant::now();
         // A holder reports `serving` until it notices that nydusd has died.
         let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
-        while !self.holders().iter().any(|holder| holder.status().is_ok_and(lives)) {
-            ensure!(begin.elapsed() < WAIT_TIMEOUT, "nydusd got no new holder");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
+        wait::until_async("a new holder", async || self.holders().iter().any(|holder| holder.status().is_ok_and(lives)))
+            .await
     }
 
     /// Replaces nydusd, as an upgrade does.
@@ -225,17 +221,16 @@ impl Testbed {
 
     /// Starts a container and moves the readers into it. Retries until `deadline`.
     pub(crate) async fn move_readers(&mut self, deadline: Instant) -> Result<()> {
-        let container = loop {
-            let error = match self.start().await {
-                Ok(container) => break container,
-                Err(error) => error,
-            };
-            self.shared.checker.log(&format!("no container yet: {error:#}"));
-            if Instant::now() > deadline {
-                return Err(error.context("no new container works"));
+        // As kubelet does after a fault.
+        let start = async || match self.start().await {
+            Ok(container) => Ok(Some(container)),
+            Err(error) if Instant::now() > deadline => Err(error.context("no new container works")),
+            Err(error) => {
+                self.shared.checker.log(&format!("no container yet: {error:#}"));
+                Ok(None)
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
         };
+        let container = wait::until_async("a new container", start).await?;
         let task = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io").join(container.id());
         let paths = Paths { overlay: task.join("rootfs"), rafs: image_below(&self.node.dir.join("snap/mnt"))? };
         ensure!(mounts_below(&paths.overlay).len() == 1, "{} is not mounted", paths.overlay.display());
@@ -255,14 +250,7 @@ impl Testbed {
         for task in self.removals.drain(..) {
             task.await?;
         }
-        let begin = Instant::now();
-        loop {
-            match self.node.containerd.remove_containers() {
-                Ok(()) => return Ok(()),
-                Err(error) if begin.elapsed() > WAIT_TIMEOUT => return Err(error),
-                Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
-            }
-        }
+        wait::until_ok_async("the removal of all containers", async || self.node.containerd.remove_containers()).await
     }
 
     /// Copies every log to `logs`.

@@ -36,7 +36,7 @@ impl Swarm {
             runner.warm_up(&setup.pause).await?;
             nodes.push((node, runner));
         }
-        nodes.iter().try_for_each(|(node, _)| node.wait_for_members(NODES))?;
+        nodes.iter().try_for_each(|(node, _)| node.mirror.wait_for_members(NODES))?;
         Ok(Self { nodes })
     }
 

@@ -84,8 +84,8 @@ impl Row {
         node: &Node,
         image: &str,
     ) -> Result<Self> {
-        let bytes = || node.mirror_metric("nydus_p2p_source_bytes_total", "registry");
-        let requests = || node.mirror_metric("nydus_p2p_upstream_requests_total", "registry");
+        let bytes = || node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#);
+        let requests = || node.mirror.metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#);
         let (before, begin) = ((bytes()?, requests()?, lazy(node)?), Instant::now());
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
@@ -113,7 +113,7 @@ impl Row {
 
 /// Reads the counters of a node's nydusd and mirror.
 fn lazy(node: &Node) -> Result<Lazy> {
-    let from = |source: &str| node.mirror_metric("nydus_p2p_source_bytes_total", source);
+    let from = |source: &str| node.mirror.metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"));
     let mut counted = Lazy { from_mirrors: from("mirror")? + from("peer")?, ..Lazy::default() };
     for daemon in node.nydusd("/api/v1/daemon")? {
         for mount in daemon["backend_collection"].as_object().into_iter().flatten().map(|(mount, _)| mount) {

@@ -13,7 +13,7 @@ pub mod network;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -22,6 +22,8 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_rafs::Algorithm;
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::wait;
 use serde_json::json;
 
 use crate::cluster::network::VirtualNet;
@@ -29,7 +31,7 @@ use crate::image;
 use crate::image::tree::{self, Table};
 use crate::node::containerd::{Containerd, Options};
 use crate::node::fuse::Mounted;
-use crate::process::{Process, READY_TIMEOUT, bin, run};
+use crate::process::{bin, run};
 use crate::registry::Registry;
 use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use crate::registry::authority::Authority;
@@ -38,6 +40,11 @@ use crate::scratch::Scratch;
 
 /// The repository of all test blobs and images.
 pub const REPOSITORY: &str = "team/model";
+
+/// The byte that the key of a cluster in a [`VirtualNet`] repeats.
+pub const SECRET: u8 = 0x5f;
+/// How long a count of members must hold.
+const STABLE_FOR: Duration = Duration::from_secs(2);
 
 /// An endpoint of the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +85,7 @@ pub const DEBUG_LOG: &str = "info,nydus_backend=debug";
 /// The nodes, their network and their registry.
 #[derive(Debug)]
 pub struct Cluster {
-    nodes: Vec<Option<Process>>,
+    nodes: Vec<Option<Mirror>>,
     proxy: AuthProxy,
     throttle: ThrottlingProxy,
     authority: Authority,
@@ -109,9 +116,7 @@ impl Cluster {
         let throttle = ThrottlingProxy::open_at(&format!("{}:0", net.gateway()), &registry.host, speed)?;
         let authority = Authority::generate_for(&scratch.dir("authority")?, net.gateway())?;
         let proxy = AuthProxy::start_at(net.gateway(), &registry.host, &authority, speed).await?;
-        let key = scratch.path().join("cluster.key");
-        std::fs::write(&key, "5f".repeat(32))?;
-        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+
         if seeds == Seeds::Names {
             std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", net.gateway()))?;
             dns::serve(net.gateway(), net.address(0), net.address(1), 4011).context("starting the DNS server")?;
@@ -153,37 +158,28 @@ impl Cluster {
 
     /// Starts or restarts a node.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
-        let (dir, address, public, private) =
-            (self.dir(node), self.net.address(node), &self.throttle.host, &self.proxy.host);
-        std::fs::create_dir_all(&dir)?;
-        let config = dir.join("p2p.toml");
-        let text = format!(
-            "listen = \"{address}:4001\"\nhealth_listen = \"{address}:4003\"\nmetrics_listen = \"{address}:4002\"\n\
-             data_dir = \"{}/data\"\nkeep_free = \"0%\"\ndefault_registry = \"{public}\"\nlog_level = \"{}\"\n\
-             [[registry]]\nname = \"{public}\"\nurl = \"http://{public}\"\n\
-             [[registry]]\nname = \"{private}\"\nca_files = [{:?}]\n",
-            dir.display(),
-            self.log,
-            self.authority.ca(),
-        );
-        let swarm = self.keys.as_ref().map(|keys| {
-            let scratch = self.scratch.path().display();
+        let address = self.net.address(node);
+        let mut config = Config::default_ports()
+            .set("listen", format!("{address}:4001"))
+            .set("metrics_listen", format!("{address}:4002"))
+            .set("health_listen", format!("{address}:4003"))
+            .log_level(&self.log)
+            .default_registry(&self.throttle.host)
+            .tls_registry(&self.proxy.host, &self.authority.ca());
+        if let Some(keys) = &self.keys {
             let seed = match self.seeds {
-                Seeds::None => String::new(),
-                Seeds::Address => format!("\"{}\"", self.net.address(usize::from(node == 0))),
-                Seeds::Names => format!("\"{}\"", if node.is_multiple_of(2) { dns::SERVICE } else { dns::HOST }),
+                Seeds::None => None,
+                Seeds::Address => Some(self.net.address(usize::from(node == 0)).to_string()),
+                Seeds::Names => Some(if node.is_multiple_of(2) { dns::SERVICE } else { dns::HOST }.to_owned()),
             };
-            format!("[swarm]\ncluster_key_file = \"{scratch}/cluster.key\"\nseeds = [{seed}]\n{keys}\n")
-        });
-        std::fs::write(&config, text + &swarm.unwrap_or_default())?;
+            config = config.swarm(SECRET, seed.as_slice(), keys);
+        }
         let mut command = self.net.command(node, bin("nydus-p2p")?);
-        command.arg("--config").arg(&config);
+
         if self.seeds == Seeds::Names {
             command = self.with_dns(&command);
         }
-        let mut process = Process::start("nydus-p2p", command, &dir.join("log"))?;
-        process.wait_until(READY_TIMEOUT, || TcpStream::connect((address, 4001)).is_ok())?;
-        self.nodes[node] = Some(process);
+        self.nodes[node] = Some(Mirror::start(command, &self.dir(node), &config)?);
         Ok(())
     }
 
@@ -203,7 +199,7 @@ impl Cluster {
     }
 
     /// Takes a node's process, for the caller to kill.
-    pub fn take(&mut self, node: usize) -> Result<Process> {
+    pub fn take(&mut self, node: usize) -> Result<Mirror> {
         self.nodes[node].take().context("the node is not running")
     }
 
@@ -214,36 +210,32 @@ impl Cluster {
 
     /// Waits until every node has counted `members` members for two seconds.
     pub fn wait_for_members(&self, members: usize) -> Result<()> {
-        let (begin, all) = (Instant::now(), members as u64);
-        let mut since = begin;
-        while since.elapsed() < Duration::from_secs(2) {
-            for node in self.all_nodes() {
-                let seen = self.metric(node, "nydus_p2p_swarm_members")?;
-                if seen != all {
-                    ensure!(begin.elapsed() < Duration::from_secs(90), "node {node} counts {seen} members, not {all}");
-                    since = Instant::now();
-                }
+        let mut since = Instant::now();
+        let mut counts = Vec::new();
+        let stable = wait::until(&format!("{members} members"), || {
+            let count = |node| self.mirror(node)?.metric("nydus_p2p_swarm_members");
+            counts = self.all_nodes().into_iter().map(count).collect::<Result<_>>()?;
+            if counts.iter().any(|count| *count != members as u64) {
+                since = Instant::now();
             }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+            anyhow::Ok(since.elapsed() >= STABLE_FOR)
+        });
+        stable.with_context(|| format!("the nodes count {counts:?}"))
     }
 
-    /// Returns an unlabeled metric of a node.
-    pub fn metric(&self, node: usize, name: &str) -> Result<u64> {
-        let text = String::from_utf8(self.get(node, 4002, "/metrics", "")?.1)?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.context("no such metric")?.parse()?)
+    /// Returns the mirror of a running node.
+    pub fn mirror(&self, node: usize) -> Result<&Mirror> {
+        self.nodes[node].as_ref().context("the node is not running")
     }
 
     /// Returns the nodes' scheduler and source counters, for failure messages.
     pub fn decisions(&self) -> String {
         let describe = |node: usize| {
-            let text = self.get(node, 4002, "/metrics", "").unwrap_or_default().1;
-            let text = String::from_utf8_lossy(&text).into_owned();
-            let lines = text
-                .lines()
-                .filter(|line| line.starts_with("nydus_p2p_swarm_decisions") || line.starts_with("nydus_p2p_source"));
+            let metrics = self.mirror(node).and_then(Mirror::metrics).unwrap_or_default();
+            let is_shown =
+                |name: &str| name.starts_with("nydus_p2p_swarm_decisions") || name.starts_with("nydus_p2p_source");
+            let shown = metrics.samples().iter().filter(|sample| is_shown(&sample.name));
+            let lines = shown.map(|sample| format!("{}{:?} {}", sample.name, sample.labels, sample.value));
             format!("node {node}: {}", lines.collect::<Vec<_>>().join(", ").replace("nydus_p2p_", ""))
         };
         self.all_nodes().into_iter().map(describe).collect::<Vec<_>>().join("\n")

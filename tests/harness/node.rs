@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::unistd::Pid;
+use nydus_test_support::mirror::{Config, Mirror};
 use serde_json::{Value, json};
 
 use crate::node::containerd::{Containerd, Options};
-use crate::process::{Process, READY_TIMEOUT, bin, free_port, kill_all_below, run};
+use crate::process::{Process, bin, free_port, kill_all_below, run};
 
 /// The configuration of a node.
 #[derive(Debug, Clone)]
@@ -177,14 +178,12 @@ pub struct Node {
     /// The snapshotter.
     pub snapshotter: Process,
     /// The mirror.
-    pub mirror: Process,
+    pub mirror: Mirror,
     /// The node's directory.
     pub dir: PathBuf,
     /// URL of the node's mirror.
     pub mirror_url: String,
-    health: u16,
-    metrics: u16,
-    mirror_config: PathBuf,
+
     snapshotter_config: PathBuf,
     docker_config: Option<PathBuf>,
     environment: Vec<(String, String)>,
@@ -195,32 +194,11 @@ impl Node {
     /// Starts a node with its data below `dir`.
     pub fn start(dir: &Path, setup: &Setup) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
-        let (port, health, metrics) = (free_port()?, free_port()?, free_port()?);
-        let mirror_url = format!("http://127.0.0.1:{port}");
-        let mirror_config = dir.join("p2p.toml");
-        let mut text = format!(
-            "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{health}\"\n\
-             metrics_listen = \"127.0.0.1:{metrics}\"\ndata_dir = \"{}/p2p\"\nkeep_free = \"0%\"\n",
-            dir.display()
-        );
-        if let Some(bytes) = setup.mirror_quota {
-            text.push_str(&format!("quota = \"{bytes}\"\n"));
-        }
-        for url in &setup.upstream_mirrors {
-            text.push_str(&format!("[[mirror]]\nurl = \"{url}\"\ntrusted = true\n"));
-        }
-        text.push_str(&match &setup.private {
-            None => format!("[[registry]]\nname = \"{0}\"\nurl = \"http://{0}\"\n", setup.registry),
-            Some(private) => {
-                format!("[[registry]]\nname = \"{}\"\nca_files = [{:?}]\n", setup.registry, private.lazy_ca)
-            }
-        });
-        text.extend(setup.member.as_ref().map(SwarmSettings::section));
-        std::fs::write(&mirror_config, text)?;
-        let mirror = start_mirror(dir, &mirror_config, health, &setup.environment)?;
+        let mirror = start_mirror(dir, mirror_config(setup)?, &setup.environment)?;
+        let mirror_url = mirror.url();
 
         let template = dir.join("nydusd-config.json");
-        std::fs::write(&template, nydusd_config(dir, &mirror_url, health, setup).to_string())?;
+        std::fs::write(&template, nydusd_config(dir, &mirror, setup).to_string())?;
         let snapshotter_config = dir.join("snapshotter.toml");
         let containerd = dir.join("ctd/c.sock");
         let (program, nydusd) = match &setup.alternative {
@@ -269,9 +247,7 @@ impl Node {
             mirror,
             dir: dir.to_owned(),
             mirror_url,
-            health,
-            metrics,
-            mirror_config,
+
             snapshotter_config,
             docker_config,
             environment: setup.environment.clone(),
@@ -282,12 +258,6 @@ impl Node {
     /// Connects to the node's CRI service.
     pub async fn cri(&self) -> Result<cri::Cri> {
         cri::Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await
-    }
-
-    /// Restarts the mirror after a stop or kill.
-    pub fn restart_mirror(&mut self) -> Result<()> {
-        self.mirror = start_mirror(&self.dir, &self.mirror_config, self.health, &self.environment)?;
-        Ok(())
     }
 
     /// Restarts the snapshotter after a stop or kill.
@@ -343,47 +313,18 @@ impl Node {
 
     /// Waits until the mirror has completed the pieces of which it has served ranges.
     pub fn wait_for_backfill(&self) -> Result<()> {
-        let begin = std::time::Instant::now();
-        while self.mirror_metric("nydus_p2p_incomplete_pieces", "")? > 0 {
-            anyhow::ensure!(begin.elapsed() < READY_TIMEOUT, "the mirror does not complete its pieces");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
+        self.mirror.wait_for_metric("nydus_p2p_incomplete_pieces", 0)
     }
 
     /// Waits until the snapshotter has indexed the layers of a manifest, or has found that they get no index.
     pub fn wait_for_indexes(&mut self, layers: &[Value]) -> Result<()> {
         let (path, digests) = (self.dir.join("snapshotter.log"), layers.iter().filter_map(|it| it["digest"].as_str()));
         let digests: Vec<&str> = digests.map(|digest| digest.trim_start_matches("sha256:")).collect();
-        self.snapshotter.wait_until(READY_TIMEOUT, || {
+        self.snapshotter.wait_until(|| {
             let log = std::fs::read_to_string(&path).unwrap_or_default();
             let ended = log.lines().filter(|line| line.contains("layer indexed") || line.contains("gets no index"));
             digests.iter().all(|digest| ended.clone().any(|line| line.contains(digest)))
         })
-    }
-
-    /// Waits until the mirror knows this many members, itself included.
-    pub fn wait_for_members(&self, count: usize) -> Result<()> {
-        let begin = std::time::Instant::now();
-        while self.mirror_metric("nydus_p2p_swarm_members", "")? < count as u64 {
-            anyhow::ensure!(begin.elapsed() < READY_TIMEOUT, "the nodes do not find each other: {}", self.mirror.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
-    }
-
-    /// Returns the mirror's `metrics_listen`.
-    pub fn metrics_address(&self) -> String {
-        format!("127.0.0.1:{}", self.metrics)
-    }
-
-    /// Returns the sum of a metric of the mirror, over all its labels that contain `label`.
-    pub fn mirror_metric(&self, name: &str, label: &str) -> Result<u64> {
-        let text = run(Command::new("curl").args(["-sS", &format!("http://127.0.0.1:{}/metrics", self.metrics)]))?;
-        let values = text.lines().filter(|line| {
-            line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])) && line.contains(label)
-        });
-        Ok(values.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64)
     }
 }
 
@@ -402,13 +343,29 @@ impl Drop for Node {
     }
 }
 
-/// Starts a mirror and waits until the port `health` accepts connections.
-pub fn start_mirror(dir: &Path, config: &Path, health: u16, environment: &[(String, String)]) -> Result<Process> {
+/// Starts the workspace's mirror with its data in `dir/p2p`.
+pub fn start_mirror(dir: &Path, config: Config, environment: &[(String, String)]) -> Result<Mirror> {
     let mut command = Command::new(bin("nydus-p2p")?);
-    command.arg("--config").arg(config).envs(environment.iter().cloned());
-    let mut mirror = Process::start("nydus-p2p", command, &dir.join("p2p.log"))?;
-    mirror.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(("127.0.0.1", health)).is_ok())?;
-    Ok(mirror)
+    command.envs(environment.iter().cloned());
+    Mirror::start(command, dir, &config.set("data_dir", dir.join("p2p")))
+}
+
+fn mirror_config(setup: &Setup) -> Result<Config> {
+    let mut config = Config::stable_ports()?;
+    if let Some(bytes) = setup.mirror_quota {
+        config = config.set("quota", bytes.to_string());
+    }
+    for url in &setup.upstream_mirrors {
+        config = config.text(&format!("[[mirror]]\nurl = {url:?}\ntrusted = true"));
+    }
+    config = match &setup.private {
+        None => config.registry(&setup.registry),
+        Some(private) => config.tls_registry(&setup.registry, &private.lazy_ca),
+    };
+    if let Some(member) = &setup.member {
+        config = config.text(&member.section());
+    }
+    Ok(config)
 }
 
 fn start_snapshotter(
@@ -425,19 +382,19 @@ fn start_snapshotter(
     }
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
-    snapshotter.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(snapshotter)
 }
 
 /// Returns the nydusd template of the Dragonfly guide, adapted to `setup`.
-fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value {
+fn nydusd_config(dir: &Path, mirror: &Mirror, setup: &Setup) -> Value {
     let mut config = json!({
         "device": {
             "backend": {"type": "registry", "config": {
                 "mirrors": [{
-                    "host": mirror, "auth_through": false,
+                    "host": mirror.url(), "auth_through": false,
                     "headers": {"X-Dragonfly-Registry": "https://index.docker.io"},
-                    "ping_url": format!("http://127.0.0.1:{health}/healthy"),
+                    "ping_url": format!("http://{}/healthy", mirror.health_listen),
                 }],
                 "scheme": "http", "skip_verify": true, "timeout": 10, "connect_timeout": 10, "retry_limit": 2,
             }},

@@ -3,121 +3,20 @@
 pub mod kill_times;
 pub mod memory;
 
-use std::fs::{self, File};
-use std::io;
-use std::net::TcpStream;
-use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
-use std::os::unix::process::CommandExt;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+pub(crate) use nydus_test_support::process::reserve;
+pub use nydus_test_support::process::{Process, free_port};
+use nydus_test_support::wait;
 
-/// How long a program may take to become ready, even on a loaded machine.
-pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A running program. Dropping it stops the process.
-#[derive(Debug)]
-pub struct Process {
-    name: String,
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    /// Starts `command` with its output in the file `log`.
-    pub fn start(name: &str, mut command: Command, log: &Path) -> Result<Self> {
-        let out = File::options()
-            .create(true)
-            .append(true)
-            .open(log)
-            .with_context(|| format!("opening {}", log.display()))?;
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(out.try_clone()?)
-            .stderr(out)
-            // Only the parent gets Ctrl-C, so that it can stop its children in order.
-            .process_group(0)
-            .spawn()
-            .with_context(|| format!("starting {name} ({:?})", command.get_program()))?;
-        Ok(Self { name: name.to_owned(), child, log: log.to_owned() })
-    }
-
-    /// Returns its process id.
-    pub fn pid(&self) -> Pid {
-        Pid::from_raw(i32::try_from(self.child.id()).expect("process ids fit an i32"))
-    }
-
-    /// Returns whether it is still running.
-    pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
-    }
-
-    /// Returns its output so far.
-    pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
-    /// Waits until `ready` returns true. Fails with the tail of the log if the program exits or `limit` passes.
-    pub fn wait_until(&mut self, limit: Duration, mut ready: impl FnMut() -> bool) -> Result<()> {
-        let begin = Instant::now();
-        loop {
-            if ready() {
-                return Ok(());
-            }
-            if let Some(status) = self.child.try_wait()? {
-                bail!("{} ended with {status} before it was ready:\n{}", self.name, self.tail());
-            }
-            if begin.elapsed() > limit {
-                bail!("{} was not ready within {limit:?}:\n{}", self.name, self.tail());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    /// Kills it with SIGKILL.
-    pub fn crash(&mut self) -> io::Result<()> {
-        self.child.kill()?;
-        self.child.wait().map(drop)
-    }
-
-    /// Sends SIGTERM, and SIGKILL after `limit`. Returns whether SIGTERM was enough.
-    pub fn stop(&mut self, limit: Duration) -> io::Result<bool> {
-        if self.child.try_wait()?.is_some() {
-            return Ok(true);
-        }
-        kill(self.pid(), Signal::SIGTERM)?;
-        let begin = Instant::now();
-        while begin.elapsed() < limit {
-            if self.child.try_wait()?.is_some() {
-                return Ok(true);
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        self.crash()?;
-        Ok(false)
-    }
-
-    fn tail(&self) -> String {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n")
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Err(error) = self.stop(Duration::from_secs(10)) {
-            println!("could not stop {}: {error}", self.name);
-        }
-    }
-}
+/// A process that waits for a dead mount ends only with the unmount that follows.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the CPU time that a process has used.
 pub fn cpu_seconds(pid: Pid) -> Result<f64> {
@@ -142,7 +41,7 @@ pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
 pub fn kill_all_below(dir: &Path) {
     let dir = format!("{}/", dir.display());
     let me = std::process::id().to_string();
-    for _ in 0..50 {
+    let ended = wait::within(KILL_TIMEOUT, "the end of killed processes", || {
         let mut left = 0;
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().filter(|name| **name != *me).and_then(|name| name.parse().ok())
@@ -155,10 +54,10 @@ pub fn kill_all_below(dir: &Path) {
                 left += 1;
             }
         }
-        if left == 0 {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(100));
+        left == 0
+    });
+    if let Err(error) = ended {
+        println!("{dir}: {error}");
     }
 }
 
@@ -209,29 +108,4 @@ pub fn run(command: &mut Command) -> Result<String> {
         bail!("{command:?} ended with {}:\n{printed}{}", output.status, String::from_utf8_lossy(&output.stderr));
     }
     Ok(printed)
-}
-
-/// Reserves `name` among all test processes until the result is dropped; `None` if it is taken.
-pub(crate) fn reserve(name: &str) -> Option<UnixListener> {
-    UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-{name}")).ok()?).ok()
-}
-
-/// Returns a port that stays free even while its program restarts: it is below the ephemeral range, in a block that this process has
-/// reserved.
-pub fn free_port() -> io::Result<u16> {
-    const BLOCK: u16 = 64;
-    static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
-    let (locks, ports) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut blocks = (12_000..32_000).step_by(BLOCK.into());
-    loop {
-        // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port briefly.
-        if let Some(port) = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
-            return Ok(port);
-        }
-        let first = blocks.next().ok_or_else(|| io::Error::other("other tests have reserved all ports"))?;
-        if let Some(lock) = reserve(&format!("ports-{first}")) {
-            locks.push(lock);
-            *ports = first..first + BLOCK;
-        }
-    }
 }

@@ -23,7 +23,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, Result};
 
 use crate::needs::program;
-use crate::process::{Process, READY_TIMEOUT, free_port, run};
+use crate::process::{Process, free_port, run};
 
 /// A registry without authentication, over plain HTTP, on 127.0.0.1.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Registry {
         let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
         command.arg("serve").arg(&config);
         let mut process = Process::start("docker-registry", command, &dir.join("registry.log"))?;
-        process.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(&host).is_ok())?;
+        process.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
         Ok(Self { process, host, dir: dir.to_owned(), port })
     }
 }

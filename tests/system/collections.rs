@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::sources::answer::Answer;
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::files::Files;
@@ -20,7 +21,7 @@ use nydus_test_support::sources::server::Fault;
 use nydus_tests::image::tree;
 use nydus_tests::needs::Need;
 use nydus_tests::node::{SwarmSettings, start_mirror};
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, kill_all_below, run};
+use nydus_tests::process::{bin, kill_all_below, run};
 use nydus_tests::scratch::Scratch;
 use serde_json::Value;
 
@@ -39,11 +40,9 @@ struct Site {
 
 /// A mirror.
 struct Member {
-    mirror: Process,
+    mirror: Mirror,
     dir: PathBuf,
     host: String,
-    health: u16,
-    metrics: u16,
 }
 
 impl Site {
@@ -54,28 +53,23 @@ impl Site {
 
     /// Starts a cluster with a node for each text, which precedes the sources in its configuration.
     fn cluster<const N: usize>(&mut self, settings: [&str; N]) -> Result<[Member; N]> {
-        let mut members = settings.iter().map(|settings| self.join(settings)).collect::<Result<Vec<_>>>()?;
-        members.iter_mut().try_for_each(|member| member.await_members(N))?;
+        let members = settings.iter().map(|settings| self.join(settings)).collect::<Result<Vec<_>>>()?;
+        members.iter().try_for_each(|member| member.await_members(N))?;
         members.try_into().ok().context("as many members as settings")
     }
 
     fn join(&mut self, settings: &str) -> Result<Member> {
         let dir = self.scratch.dir(&format!("n{}", self.seeds.len()))?;
         let swarm = SwarmSettings::new(self.scratch.path(), &self.seeds)?;
-        let (port, health, metrics) = (free_port()?, free_port()?, free_port()?);
-        let (hub, files) = (self.hub.server.url(), self.files.server.url());
-        let config = format!(
-            "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{health}\"\nmetrics_listen = \"127.0.0.1:{metrics}\"\n\
-             data_dir = {:?}\nkeep_free = \"0%\"\n{settings}\n\
-             [[source]]\nname = \"hub\"\nkind = \"huggingface\"\nurl = {hub:?}\nweights = [\"*.safetensors\"]\n\
-             [[source]]\nname = \"data\"\nkind = \"files\"\nurl = \"{files}/public/\"\n{}",
-            dir.join("p2p"),
-            swarm.section()
-        );
-        std::fs::write(dir.join("p2p.toml"), config)?;
+        let config = Config::stable_ports()?
+            .text(settings)
+            .source("hub", "huggingface", &self.hub.server.url())
+            .text(r#"weights = ["*.safetensors"]"#)
+            .source("data", "files", &format!("{}/public/", self.files.server.url()))
+            .text(&swarm.section());
         self.seeds.push(swarm.listen);
-        let mirror = start_mirror(&dir, &dir.join("p2p.toml"), health, &[])?;
-        let mut member = Member { mirror, dir, host: format!("127.0.0.1:{port}"), health, metrics };
+        let mirror = start_mirror(&dir, config, &[])?;
+        let member = Member { host: mirror.listen.clone(), mirror, dir };
         member.await_members(1)?;
         Ok(member)
     }
@@ -93,19 +87,16 @@ impl Drop for Site {
 
 impl Member {
     fn metric(&self, name: &str) -> u64 {
-        metric(self.metrics, name)
+        self.mirror.metric(name).expect("the mirror answers")
     }
 
-    fn await_members(&mut self, count: usize) -> Result<()> {
-        let port = self.metrics;
-        self.mirror.wait_until(READY_TIMEOUT, || metric(port, "nydus_p2p_swarm_members") >= count as u64)
+    /// Waits for at least `count` members: a killed one still counts for a while.
+    fn await_members(&self, count: usize) -> Result<()> {
+        self.until(|member| member.metric("nydus_p2p_swarm_members") >= count as u64)
     }
 
     fn restart(&mut self) -> Result<()> {
-        if self.mirror.is_running() {
-            self.mirror.crash()?;
-        }
-        self.mirror = start_mirror(&self.dir, &self.dir.join("p2p.toml"), self.health, &[])?;
+        self.mirror.restart()?;
         self.await_members(1)
     }
 
@@ -143,7 +134,7 @@ impl Member {
     }
 
     fn get(&self, path: &str, headers: &[&str]) -> Result<Answer> {
-        Ok(Answer::to("GET", &format!("http://{}{path}", self.host), headers)?)
+        self.mirror.get(path, headers)
     }
 
     /// Returns the names in a directory below its own.
@@ -152,24 +143,10 @@ impl Member {
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
-    fn until(&mut self, reached: impl Fn(&Self) -> bool) -> Result<()> {
-        let begun = std::time::Instant::now();
-        while !reached(self) {
-            ensure!(
-                begun.elapsed().as_secs() < 180,
-                "{} did not get there:\n{}",
-                self.dir.display(),
-                self.mirror.log()
-            );
-            std::thread::sleep(std::time::Duration::from_millis(50));
-        }
-        Ok(())
+    #[track_caller]
+    fn until(&self, reached: impl Fn(&Self) -> bool) -> Result<()> {
+        self.mirror.until(&format!("the condition at {}", std::panic::Location::caller()), || reached(self))
     }
-}
-
-fn metric(port: u16, name: &str) -> u64 {
-    let text = Answer::to("GET", &format!("http://127.0.0.1:{port}/metrics"), &[]).map(|answer| answer.text());
-    text.unwrap_or_default().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Returns the files of a model; the first are its weights.

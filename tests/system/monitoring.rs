@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::metrics::Metrics;
 use nydus_test_support::sources::answer::Answer;
 use nydus_tests::cluster::noise;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met, program, skip_optional};
 use nydus_tests::node::{Node, Setup, SwarmSettings};
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, nydusify, run};
+use nydus_tests::process::{Process, bin, free_port, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
@@ -59,7 +60,7 @@ impl Site {
             let setup = Setup { member: Some(member), metrics: Some(metrics.clone()), ..Setup::new(host, "") };
             nodes.push((Node::start(&scratch.dir(name)?, &Setup { read_deadline: Some(5), ..setup })?, metrics));
         }
-        nodes.iter().try_for_each(|(node, _)| node.wait_for_members(2))?;
+        nodes.iter().try_for_each(|(node, _)| node.mirror.wait_for_members(2))?;
         Ok(Self { nodes, registry, scratch })
     }
 
@@ -95,11 +96,13 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
     }
     let site = Site::start().await?;
     site.work().await?;
-    let mut scraped = String::new();
+    let mut scraped = Vec::new();
     for (node, snapshotter) in &site.nodes {
-        scraped += &(get(&node.metrics_address(), "/metrics")? + &get(snapshotter, "/v1/metrics")?);
+        scraped.push(node.mirror.metrics()?);
+        scraped.push(Metrics::parse(&get(snapshotter, "/v1/metrics")?)?);
     }
-    let existing: BTreeSet<&str> = scraped.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let existing: BTreeSet<&str> =
+        scraped.iter().flat_map(Metrics::samples).map(|sample| sample.name.as_str()).collect();
     let texts = queries()?.into_iter().map(|(_, query)| query + " ").collect::<String>()
         + &std::fs::read_to_string(chart_file("alerts.yaml"))?;
     let words = texts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
@@ -128,7 +131,8 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
     };
     let (site, address) = (Site::start().await?, format!("127.0.0.1:{}", free_port()?));
     let job = |name, path, targets: Vec<String>| json!({"job_name": name, "metrics_path": path, "static_configs": [{"targets": targets}]});
-    let (mirrors, snapshotters) = site.nodes.iter().map(|(node, own)| (node.metrics_address(), own.clone())).unzip();
+    let (mirrors, snapshotters) =
+        site.nodes.iter().map(|(node, own)| (node.mirror.metrics_listen.clone(), own.clone())).unzip();
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [chart_file("alerts.yaml")],
@@ -152,15 +156,13 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
         let all = answer["data"]["result"].as_array().into_iter().flatten();
         all.filter_map(|it| it["value"][1].as_str()?.parse().ok()).filter(|value: &f64| value.is_finite()).collect()
     };
-    server.wait_until(READY_TIMEOUT, || values("sum(up)") == [4.0])?;
+    server.wait_until(|| values("sum(up)") == [4.0])?;
     ensure!(values("ALERTS").is_empty(), "an alert on idle nodes");
     site.work().await?;
     for (title, query) in queries()? {
-        server.wait_until(READY_TIMEOUT, || !values(&query).is_empty()).with_context(|| format!("{title}: {query}"))?;
+        server.wait_until(|| !values(&query).is_empty()).with_context(|| format!("{title}: {query}"))?;
     }
-    server.wait_until(READY_TIMEOUT, || {
-        values("count(ALERTS{alertname='ShoalReadsFail', alertstate='firing'})") == [1.0]
-    })?;
+    server.wait_until(|| values("count(ALERTS{alertname='ShoalReadsFail', alertstate='firing'})") == [1.0])?;
     let rules: Value = serde_json::from_str(&get(&address, "/api/v1/rules")?)?;
     let rules = rules["data"]["groups"][0]["rules"].as_array().context("no rules")?;
     ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");

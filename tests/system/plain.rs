@@ -4,16 +4,16 @@ mod detect;
 mod index;
 mod sharing;
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;
 use nydus_test_support::sources::content::Content;
+use nydus_test_support::wait;
 use nydus_tests::image::rawtar::{empty, file, tar};
 use nydus_tests::image::{self, Layer, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::containerd::container_output;
 use nydus_tests::node::{Node, Setup, SwarmSettings};
-use nydus_tests::process::{READY_TIMEOUT, run};
+use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
@@ -62,7 +62,7 @@ impl Site {
 
     fn cluster<const N: usize>(&mut self, setups: [&Setup; N]) -> Result<[Node; N]> {
         let nodes: Vec<Node> = setups.into_iter().map(|setup| self.join(setup)).collect::<Result<_>>()?;
-        nodes.iter().try_for_each(|node| node.wait_for_members(N))?;
+        nodes.iter().try_for_each(|node| node.mirror.wait_for_members(N))?;
         nodes.try_into().ok().context("one node for each setup")
     }
 }
@@ -81,30 +81,22 @@ fn has(node: &Node, layer: &Layer) -> Result<bool> {
     Ok(run(node.containerd.ctr().args(["-n", "k8s.io", "content", "ls", "-q"]))?.contains(&digest(layer)))
 }
 
-fn command(node: &Node, flag: &str, image: &str, script: &str) -> Result<String> {
+/// Leaves a script running in a new container.
+fn detach(node: &Node, image: &str, script: &str) -> Result<String> {
     let name = format!("c{}", nydus_tests::process::free_port()?);
     let mut ctr = node.containerd.ctr();
-    ctr.args([
-        "-n",
-        "k8s.io",
-        "run",
-        flag,
-        "--snapshotter",
-        "nydus",
-        "--cgroup",
-        "",
-        image,
-        &name,
-        "/bin/sh",
-        "-c",
-        script,
-    ]);
+    ctr.args(["-n", "k8s.io", "run", "--detach", "--snapshotter", "nydus", "--cgroup", ""]);
+    ctr.args([image, &name, "/bin/sh", "-c", script]);
     run(&mut ctr).with_context(|| node.snapshotter.log())
 }
 
 /// Runs a script in a new container.
 fn output(node: &Node, image: &str, script: &str) -> Result<String> {
-    command(node, "--rm", image, script)
+    let name = format!("c{}", nydus_tests::process::free_port()?);
+    let mut ctr = node.containerd.ctr();
+    ctr.args(["-n", "k8s.io"]);
+    container_output(ctr, &["--snapshotter", "nydus", "--cgroup", "", image, &name, "/bin/sh", "-c", script])
+        .with_context(|| node.snapshotter.log())
 }
 
 /// Waits until the snapshotter has logged `text` this often.
@@ -113,14 +105,12 @@ fn await_log(node: &Node, text: &str, count: usize) -> Result<()> {
         .with_context(|| format!("waiting for {text:?}"))
 }
 
-fn until(node: &Node, mut reached: impl FnMut() -> Result<bool>) -> Result<()> {
-    let begun = Instant::now();
-    while !reached()? {
-        // Indexes are built at idle priority, beside other tests.
-        ensure!(begun.elapsed() < READY_TIMEOUT * 3, "{}\n{}", node.snapshotter.log(), node.mirror.log());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
+#[track_caller]
+fn until(node: &Node, reached: impl FnMut() -> Result<bool>) -> Result<()> {
+    let what = format!("the condition at {}", std::panic::Location::caller());
+    // Indexes are built at idle priority, beside other tests.
+    wait::within(3 * wait::PATIENCE, &what, reached)
+        .with_context(|| format!("{}\n{}", node.snapshotter.log(), node.mirror.log()))
 }
 
 /// Calls the mirror's control socket.

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use nydus_test_support::mirror::Mirror;
+use nydus_test_support::wait;
 use nydus_tests::cluster::crowd::{Blob, Crowd, PIECE, Timing, in_parallel};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::registry::blob_server::Sent;
@@ -143,9 +145,9 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     let (mut round, sent) = Round::counting(shared, &survivors, || {
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| in_parallel(readers, read));
-            while progress.load(Ordering::Relaxed) < readers.len() * size / 4 && !reading.is_finished() {
-                std::thread::sleep(Duration::from_millis(2));
-            }
+            wait::promptly("a quarter of the blob", || {
+                progress.load(Ordering::Relaxed) >= readers.len() * size / 4 || reading.is_finished()
+            })?;
             if unplug {
                 shared.net.unplug(victims)?;
             }
@@ -169,7 +171,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     let lost: usize = unsaved.into_iter().map(lost).sum();
     round.egress = (total(&sent) - lost) as f64 / size as f64;
     round.figures = vec![("x lost with killed nodes", lost as f64 / size as f64), longest_pause(&timings)];
-    mirrors.iter_mut().try_for_each(nydus_tests::process::Process::crash)?;
+    mirrors.iter_mut().try_for_each(Mirror::crash)?;
     crowd.net.plug(victims)?;
     crowd.start_missing()?;
     Ok(round)

@@ -3,9 +3,9 @@
 //! Readers connect over their node's loopback and only compare bytes, which leaves the CPU to the mirrors.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::wait;
 
 use crate::cluster::network::VirtualNet;
-use crate::cluster::noise;
-use crate::process::{Process, READY_TIMEOUT, run};
+use crate::cluster::{SECRET, noise};
+use crate::process::run;
 use crate::registry::blob_server::BlobServer;
 use crate::scratch::Scratch;
 
@@ -57,7 +59,7 @@ pub struct Timing {
 /// The nodes, their network and their registry.
 #[derive(Debug)]
 pub struct Crowd {
-    mirrors: Vec<Option<Process>>,
+    mirrors: Vec<Option<Mirror>>,
     /// The nodes, by their number.
     pub members: Vec<Member>,
     /// The registry.
@@ -72,9 +74,7 @@ impl Crowd {
     pub fn start(members: Vec<Member>) -> Result<Self> {
         let (scratch, net) = (Scratch::new("crowd")?, VirtualNet::new(members.len())?);
         net.pin_neighbors()?;
-        let key = scratch.path().join("cluster.key");
-        std::fs::write(&key, "5f".repeat(32))?;
-        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+
         let mirrors = members.iter().map(|_| None).collect();
         let mut crowd = Self { mirrors, members, registry: BlobServer::start(net.gateway())?, net, scratch };
         crowd.start_missing()?;
@@ -97,7 +97,7 @@ impl Crowd {
     }
 
     /// Takes a node's process, for the caller to kill.
-    pub fn take(&mut self, node: usize) -> Result<Process> {
+    pub fn take(&mut self, node: usize) -> Result<Mirror> {
         self.mirrors[node].take().context("the node is not running")
     }
 
@@ -110,16 +110,10 @@ impl Crowd {
         }
         let all = self.members.len();
         for node in self.nodes() {
-            let mut mirror = self.take(node)?;
-            let line = format!("nydus_p2p_swarm_members {all}");
-            mirror
-                .wait_until(READY_TIMEOUT, || {
-                    self.metrics(node).is_ok_and(|text| text.lines().any(|found| found == line))
-                })
-                .with_context(|| format!("waiting for node {node} to count {all} members"))?;
-            self.mirrors[node] = Some(mirror);
+            self.mirror(node)?.wait_for_members(all)?;
         }
         if all > MAX_IMMEDIATE_HOMES {
+            // The rule is one of time, and no metric shows it.
             std::thread::sleep(HOME_ELIGIBLE_AFTER);
         }
         Ok(())
@@ -134,19 +128,15 @@ impl Crowd {
         self.start_missing()
     }
 
-    fn launch(&self, node: usize) -> Result<Process> {
-        let (dir, Member { programs, zone }, host) = (self.dir(node), &self.members[node], &self.registry.host);
-        let (data, key) = (dir.join("data"), self.scratch.path().join("cluster.key"));
+    fn launch(&self, node: usize) -> Result<Mirror> {
+        let Member { programs, zone } = &self.members[node];
         let seeds = [0, 1].map(|seed| self.net.address(seed).to_string());
-        let config = format!(
-            "data_dir = {data:?}\nkeep_free = \"0%\"\ndefault_registry = {host:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n\
-             [swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\nzone = {zone:?}\n"
+        let config = Config::default_ports().default_registry(&self.registry.host).swarm(
+            SECRET,
+            &seeds,
+            &format!("zone = {zone:?}"),
         );
-        std::fs::create_dir_all(&dir)?;
-        std::fs::write(dir.join("p2p.toml"), config)?;
-        let mut command = self.net.command(node, programs.join("nydus-p2p"));
-        command.arg("--config").arg(dir.join("p2p.toml"));
-        Process::start("nydus-p2p", command, &dir.join("log"))
+        Mirror::start(self.net.command(node, programs.join("nydus-p2p")), &self.dir(node), &config)
     }
 
     /// Adds a blob of `size` random bytes to the registry.
@@ -195,40 +185,27 @@ impl Crowd {
     pub fn counters(&self, nodes: &[usize], name: &str) -> Result<BTreeMap<String, u64>> {
         let mut sums = BTreeMap::new();
         for node in nodes {
-            for line in self.metrics(*node)?.lines().filter(|line| line.starts_with(name)) {
-                let (label, count) = line.split('"').nth(1).zip(line.rsplit(' ').next()).context("a label")?;
-                *sums.entry(label.to_owned()).or_default() += count.parse::<u64>()?;
+            for sample in self.mirror(*node)?.metrics()?.samples().iter().filter(|sample| sample.name == name) {
+                let label = sample.labels.values().next().context("a label")?;
+                *sums.entry(label.clone()).or_default() += sample.value as u64;
             }
         }
         Ok(sums)
     }
 
-    fn metrics(&self, node: usize) -> Result<String> {
-        let mut text = String::new();
-        self.get(node, 4002, "/metrics")?.read_to_string(&mut text)?;
-        Ok(text)
+    fn mirror(&self, node: usize) -> Result<&Mirror> {
+        self.mirrors[node].as_ref().context("the node is not running")
     }
 
     /// Sends a request to a port on a node's loopback; returns the body of a response with status 200.
     fn get(&self, node: usize, port: u16, path: &str) -> Result<BufReader<TcpStream>> {
         let mut stream = self.net.inside(node, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;
-        stream.set_read_timeout(Some(READY_TIMEOUT))?;
+        stream.set_read_timeout(Some(wait::PATIENCE))?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
         let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
         while response.read_line(&mut head)? > "\r\n".len() {}
         ensure!(head.starts_with("HTTP/1.1 200"), "node {node} answers {path} with {head:?}");
         Ok(response)
-    }
-}
-
-impl Drop for Crowd {
-    fn drop(&mut self) {
-        // Stopping the mirrors gracefully, one by one, would take longer than a measurement.
-        for mirror in self.mirrors.iter_mut().flatten() {
-            if let Err(error) = mirror.crash() {
-                println!("could not kill a mirror: {error}");
-            }
-        }
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nydus_test_support::wait;
 
 use crate::needs::program;
-use crate::process::{Process, READY_TIMEOUT, run};
+use crate::process::{Process, run};
 
 /// Returns the binaries in the colon-separated `SHOAL_CONTAINERD`. Tests run them in addition to the installed containerd, or instead of it
 /// if they start only one.
@@ -121,14 +121,17 @@ impl Containerd {
 
     /// Kills and removes all containers. A failure for one does not skip the others.
     pub fn remove_containers(&self) -> Result<()> {
+        /// A containerd that a test has broken fails every time.
+        const MAX_LISTINGS: u32 = 10;
         // Removing a task fails if it exits at the same moment; the next listing no longer has it.
-        for _ in 0..3 {
-            if self.remove_listed().is_ok() {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(300));
-        }
-        self.remove_listed()
+        let mut outcome = Ok(());
+        let mut listings = 0;
+        wait::until("the removal of all containers", || {
+            outcome = self.remove_listed();
+            listings += 1;
+            outcome.is_ok() || listings == MAX_LISTINGS
+        })?;
+        outcome
     }
 
     fn remove_listed(&self) -> Result<()> {
@@ -190,9 +193,7 @@ fn launch(
     command.env("CONTAINERD_DISABLE_PIGZ", "1");
     let mut process = Process::start("containerd", command, &dir.join("containerd.log"))?;
     let ctr = binary.with_file_name("ctr");
-    process.wait_until(READY_TIMEOUT, || {
-        socket.exists() && run(Command::new(&ctr).arg("-a").arg(socket).arg("version")).is_ok()
-    })?;
+    process.wait_until(|| socket.exists() && run(Command::new(&ctr).arg("-a").arg(socket).arg("version")).is_ok())?;
     Ok(process)
 }
 
@@ -250,4 +251,18 @@ state = "{dir}/state"
         ));
     }
     text
+}
+
+/// Runs `ctr run --rm ARGUMENTS`, and returns both output streams of the container.
+///
+/// The shim writes them to a file, because `ctr` sometimes loses the output of a short-lived container.
+pub fn container_output(mut ctr: Command, arguments: &[&str]) -> Result<String> {
+    let log = tempfile::NamedTempFile::new()?;
+    let uri = format!("file://{}", log.path().display());
+    let ended = run(ctr.args(["run", "--rm", "--log-uri", &uri]).args(arguments));
+    let output = String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned();
+    match ended {
+        Ok(_) => Ok(output),
+        Err(error) => Err(error.context(output)),
+    }
 }

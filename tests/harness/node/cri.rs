@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use nydus_test_support::wait;
 use tonic::transport::{Channel, Endpoint, Uri};
-
-use crate::process::READY_TIMEOUT;
 
 mod message {
     use prost::Message;
@@ -221,20 +220,20 @@ impl Cri {
         Q: prost::Message + Clone + 'static,
         A: prost::Message + Default + 'static,
     {
-        let begin = Instant::now();
-        loop {
-            let mut client = tonic::client::Grpc::new(self.channel.clone());
+        let channel = self.channel.clone();
+        let path = format!("/runtime.v1.{service}/{verb}");
+        let answered = wait::until_async("CRI to be initialized", async move || {
+            let mut client = tonic::client::Grpc::new(channel.clone());
             client.ready().await.context("containerd is not ready")?;
-            let path = format!("/runtime.v1.{service}/{verb}").parse().expect("service and verb make a path");
+            let path = path.parse().expect("service and verb make a path");
             let codec = tonic::codec::ProstCodec::default();
             match client.unary(tonic::Request::new(request.clone()), path, codec).await {
                 // containerd accepts calls before CRI is initialized.
-                Err(status) if status.message().contains("not initialized yet") && begin.elapsed() < READY_TIMEOUT => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                response => return Ok(response.with_context(|| format!("calling {verb}"))?.into_inner()),
+                Err(status) if status.message().contains("not initialized yet") => Ok(None),
+                response => anyhow::Ok(Some(response?.into_inner())),
             }
-        }
+        });
+        answered.await.with_context(|| format!("calling {verb}"))
     }
 
     /// Pulls an image with the snapshotter that CRI is configured for.
@@ -322,6 +321,7 @@ impl Cri {
             if begin.elapsed() > limit {
                 bail!("the container did not exit within {limit:?}; its output:\n{}", self.output(container)?);
             }
+            // Benches time this wait, so its pauses do not grow.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use nydus_test_support::wait;
 use nydusd::api::erofs::ErofsState;
 
 use crate::image::oracle::Erofs;
-use crate::process::{Process, READY_TIMEOUT, bin, run};
+use crate::process::{Process, bin, run};
 use crate::scratch::mounts_below;
 
 /// A mounted image; unmounted when dropped.
@@ -37,18 +37,18 @@ impl Mounted {
 
     /// Has nydusd mount the image as EROFS once it is complete; the inner error is its refusal.
     pub fn erofs(&self) -> Result<Result<Erofs, String>> {
-        let (path, begin) = (self.path.with_file_name("on-cache"), Instant::now());
+        let path = self.path.with_file_name("on-cache");
         std::fs::create_dir_all(&path)?;
         let request = serde_json::json!({"mountpoint": "/", "target": path}).to_string();
-        loop {
+        wait::until("the EROFS mount", || {
             let mut curl = Command::new("curl");
             curl.args(["-fsS", "--json", &request, "http://d/api/v1/erofs", "--unix-socket"]).arg(&self.socket);
             match serde_json::from_str(&run(&mut curl)?)? {
-                ErofsState::Mounted => return Ok(Ok(Erofs { path })),
-                ErofsState::Refused(reason) => return Ok(Err(reason)),
-                state => ensure!(begin.elapsed() < READY_TIMEOUT, "the image stays {state:?}"),
+                ErofsState::Mounted => anyhow::Ok(Some(Ok(Erofs { path: path.clone() }))),
+                ErofsState::Refused(reason) => Ok(Some(Err(reason))),
+                _ => Ok(None),
             }
-        }
+        })
     }
 
     fn local_config(blobs: &Path, dir: &Path) -> serde_json::Value {
@@ -76,7 +76,7 @@ impl Mounted {
         command.arg("fuse").arg("--config").arg(&file).arg("--bootstrap").arg(bootstrap);
         command.arg("--mountpoint").arg(&path).arg("--apisock").arg(&socket);
         let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
-        process.wait_until(READY_TIMEOUT, || {
+        process.wait_until(|| {
             !mounts_below(&path).is_empty() && std::os::unix::net::UnixStream::connect(&socket).is_ok()
         })?;
         Ok(Self { process, path, socket })

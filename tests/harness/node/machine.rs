@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::metrics::Metrics;
+use nydus_test_support::wait;
 
 use crate::node::cri::Cri;
 use crate::process::run;
@@ -39,20 +41,17 @@ impl Machine {
         command.arg(dir).args((network == Network::Private).then_some("--net"));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut boot = command.spawn()?;
-        let (begin, children) = (Instant::now(), format!("/proc/{0}/task/{0}/children", boot.id()));
-        loop {
+        let children = format!("/proc/{0}/task/{0}/children", boot.id());
+        let booted = wait::within(WAIT_TIMEOUT, "the boot", || {
+            ensure!(boot.try_wait()?.is_none(), "the machine has ended");
             let init = std::fs::read_to_string(&children).ok().and_then(|text| text.trim().parse().ok());
-            if let Some(init) = init.map(Pid::from_raw) {
-                let is_up = within(init, &["systemctl", "is-active", "machine.target"]).output()?.status.success();
-                if is_up {
-                    return Ok(Self { dir: dir.to_owned(), boot, init });
-                }
-            }
-            let ended = boot.try_wait()?;
-            let console = || std::fs::read_to_string(dir.join("console")).unwrap_or_default();
-            ensure!(ended.is_none() && begin.elapsed() < WAIT_TIMEOUT, "the machine does not boot: {}", console());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let Some(init) = init.map(Pid::from_raw) else { return Ok(None) };
+            let is_up = within(init, &["systemctl", "is-active", "machine.target"]).output()?.status.success();
+            Ok(is_up.then_some(init))
+        });
+        let console = || std::fs::read_to_string(dir.join("console")).unwrap_or_default();
+        let init = booted.map_err(|error| error.context(console()))?;
+        Ok(Self { dir: dir.to_owned(), boot, init })
     }
 
     /// Returns the host PID of the machine's systemd.
@@ -72,13 +71,12 @@ impl Machine {
 
     /// Repeats a script until it succeeds.
     pub fn until(&self, script: &str) -> Result<String> {
-        let begin = Instant::now();
-        loop {
-            match self.sh(script) {
-                Err(_) if begin.elapsed() < WAIT_TIMEOUT => std::thread::sleep(Duration::from_millis(200)),
-                outcome => return outcome,
-            }
-        }
+        wait::until_ok(script, || self.sh(script))
+    }
+
+    /// Scrapes the machine's mirror.
+    pub fn mirror_metrics(&self) -> Result<Metrics> {
+        Metrics::parse(&self.sh("curl -fsS 127.0.0.1:4002/metrics")?)
     }
 
     /// Runs a command and returns its standard output.
@@ -95,12 +93,7 @@ impl Machine {
     pub fn reboot(mut self) -> Result<()> {
         // The machine may be down before the command returns.
         drop(self.run(&["systemctl", "reboot"]));
-        let begin = Instant::now();
-        while self.boot.try_wait()?.is_none() {
-            ensure!(begin.elapsed() < 2 * WAIT_TIMEOUT, "the machine did not shut down");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+        wait::within(2 * WAIT_TIMEOUT, "the shutdown", || anyhow::Ok(self.boot.try_wait()?.is_some()))
     }
 }
 

@@ -148,6 +148,7 @@ fn wait(mut command: Command, interrupted: &AtomicBool) -> Result<String> {
             child.wait()?;
             bail!("interrupted");
         }
+        // The command is timed, and a pull over a slow link has no limit.
         std::thread::sleep(Duration::from_millis(2));
     }
     let output = child.wait_with_output()?;

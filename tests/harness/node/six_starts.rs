@@ -11,7 +11,7 @@ use anyhow::Result;
 use super::containerd::Containerd;
 use super::runner::Runner;
 use super::{Node, Setup, SwarmSettings, cache};
-use crate::process::{READY_TIMEOUT, bin, run};
+use crate::process::{bin, run};
 
 /// In the order of [`SixStarts::measure`].
 pub const NAMES: [&str; 6] = [
@@ -52,12 +52,12 @@ impl SixStarts<'_> {
             seeds.push(member.listen.clone());
             let setup = Setup { member: Some(member), ..self.setup.clone() };
             let node = Node::start(&dir.join(seeds.len().to_string()), &setup)?;
-            node.wait_for_members(seeds.len()).map(|()| node)
+            node.mirror.wait_for_members(seeds.len()).map(|()| node)
         };
         let mut first = join()?;
         let mirrored = self.start(&first.containerd, "nydus", lazy, true).await?;
         let profiles = first.dir.join("cache/profiles");
-        first.snapshotter.wait_until(READY_TIMEOUT, || cache::has_profile(&profiles))?;
+        first.snapshotter.wait_until(|| cache::has_profile(&profiles))?;
         first.wait_for_backfill()?;
         let second = join()?;
         let peer = self.start(&second.containerd, "nydus", lazy, true).await?;

@@ -8,13 +8,15 @@ use anyhow::{Context, Result};
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{Info, ListSnapshotsRequest};
 use nix::unistd::Pid;
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::wait;
 use serde_json::{Value, json};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::node::containerd::{Containerd, Options};
+use crate::node::containerd::{Containerd, Options, container_output};
 use crate::node::cri::Cri;
 use crate::node::start_mirror;
-use crate::process::{Process, READY_TIMEOUT, bin, free_port, kill_all_below, run};
+use crate::process::{Process, bin, kill_all_below, run};
 
 /// The namespace that CRI keeps its images in.
 const NAMESPACE: &str = "k8s.io";
@@ -27,9 +29,7 @@ pub struct Stack {
     /// The nydus snapshotter; `None` for the control.
     pub snapshotter: Option<Process>,
     /// The mirror of containerd and nydusd, if any.
-    pub mirror: Option<Process>,
-    /// The mirror's health port.
-    health: u16,
+    pub mirror: Option<Mirror>,
     /// The working directory.
     pub dir: PathBuf,
     name: &'static str,
@@ -53,7 +53,7 @@ impl Stack {
     /// Starts a stack with a mirror.
     pub fn mirrored(dir: &Path, registry: &str) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "http"}});
-        Self::build(dir, registry, "nydus", None, backend, Some((free_port()?, free_port()?)))
+        Self::build(dir, registry, "nydus", None, backend, Some(Config::stable_ports()?.registry(registry)))
     }
 
     /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS and prefetches, as the sample does.
@@ -71,7 +71,7 @@ impl Stack {
         let options =
             Options { cri_snapshotter: name, snapshotter: Some(dir.join("snap.sock")), ..Options::plain(registry) };
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
-        Ok(Self { containerd, snapshotter, mirror: None, health: 0, dir: dir.to_owned(), name })
+        Ok(Self { containerd, snapshotter, mirror: None, dir: dir.to_owned(), name })
     }
 
     /// Returns the chain ID of the only image, which has one layer.
@@ -87,14 +87,13 @@ impl Stack {
         run(Command::new("sh").args(["-c", &mount])).map(drop)
     }
 
-    /// `mirror` holds the request port and the health port.
     fn build(
         dir: &Path,
         registry: &str,
         name: &'static str,
         binary: Option<PathBuf>,
         mut backend: Value,
-        mirror: Option<(u16, u16)>,
+        mirror: Option<Config>,
     ) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let is_nydus = name != "overlayfs";
@@ -104,16 +103,10 @@ impl Stack {
             binary,
             ..Options::plain(registry)
         };
-        let (mut process, mut health) = (None, 0);
-        if let Some((port, healthy)) = mirror {
-            let (host, ping) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{healthy}/healthy"));
-            let config = format!(
-                "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{healthy}\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-                 data_dir = \"{}/p2p\"\nkeep_free = \"0%\"\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
-                dir.display()
-            );
-            std::fs::write(mirror_config(dir), config)?;
-            (process, health) = (Some(start_mirror(dir, &mirror_config(dir), healthy, &[])?), healthy);
+        let mirror = mirror.map(|config| start_mirror(dir, config, &[])).transpose()?;
+        if let Some(mirror) = &mirror {
+            let host = mirror.url();
+            let ping = format!("http://{}/healthy", mirror.health_listen);
             backend["config"]["mirrors"] = json!([{"host": host, "ping_url": ping}]);
             options.mirror = Some(host);
         }
@@ -128,13 +121,7 @@ impl Stack {
         std::fs::write(dir.join("template.json"), template.to_string())?;
         let snapshotter = is_nydus.then(|| start_snapshotter(dir)).transpose()?;
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
-        Ok(Self { containerd, snapshotter, mirror: process, health, dir: dir.to_owned(), name })
-    }
-
-    /// Restarts the mirror after a kill.
-    pub fn restart_mirror(&mut self) -> Result<()> {
-        self.mirror = Some(start_mirror(&self.dir, &mirror_config(&self.dir), self.health, &[])?);
-        Ok(())
+        Ok(Self { containerd, snapshotter, mirror, dir: dir.to_owned(), name })
     }
 
     /// Restarts the snapshotter after a kill.
@@ -149,11 +136,11 @@ impl Stack {
         let mut template: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         (template["erofs"], template["fs_prefetch"]) = (json!(true), json!({"enable": true, "prefetch_all": true}));
         std::fs::write(path, template.to_string())?;
-        self.snapshotter.take().map(|mut snapshotter| snapshotter.stop(READY_TIMEOUT)).transpose()?;
+        self.snapshotter.take().map(|mut snapshotter| snapshotter.stop(wait::PATIENCE)).transpose()?;
         let mut snapshotter = start_snapshotter(&self.dir)?;
         // containerd reconnects after a pause.
         let call = |verb| run(self.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
-        snapshotter.wait_until(READY_TIMEOUT, || call("prepare").is_ok())?;
+        snapshotter.wait_until(|| call("prepare").is_ok())?;
         call("rm")?;
         self.snapshotter = Some(snapshotter);
         Ok(())
@@ -175,22 +162,14 @@ impl Stack {
     /// Returns a command that runs `words` in a container of a pulled image, and removes it.
     pub fn run(&self, image: &str, container: &str, words: &[&str]) -> Command {
         let mut command = self.ctr();
-        // runc's state is shared by every containerd of the machine.
-        let container = format!("{container}-{}", std::process::id());
-        command.args(["run", "--rm", "--snapshotter", self.name, image, &container]).args(words);
+        command.args(["run", "--rm", "--snapshotter", self.name, image, &unique(container)]).args(words);
         command
     }
 
-    /// Runs `words` in a container and returns the output. Retries on empty output, because `ctr` sometimes loses that of a short-lived
-    /// container.
+    /// Runs `words` in a container and returns the output.
     pub fn output(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
-        for attempt in 0..5 {
-            let output = run(&mut self.run(image, &format!("{container}-{attempt}"), words))?;
-            if !output.is_empty() {
-                return Ok(output);
-            }
-        }
-        Ok(String::new())
+        let container = unique(container);
+        container_output(self.ctr(), &[&["--snapshotter", self.name, image, &container], words].concat())
     }
 
     /// Removes all containers, images and leases, and waits for one round of garbage collection.
@@ -237,9 +216,7 @@ impl Drop for Stack {
         if let Err(error) = self.containerd.remove_containers() {
             println!("could not remove the containers of {}: {error:#}", self.dir.display());
         }
-        for process in
-            [Some(&mut self.containerd.process), self.snapshotter.as_mut(), self.mirror.as_mut()].into_iter().flatten()
-        {
+        for process in [Some(&mut self.containerd.process), self.snapshotter.as_mut()].into_iter().flatten() {
             if let Err(error) = process.stop(Duration::from_secs(10)) {
                 println!("could not stop a process of {}: {error}", self.dir.display());
             }
@@ -255,8 +232,9 @@ pub fn snapshots(socket: &Path) -> SnapshotsClient<Channel> {
     SnapshotsClient::new(Endpoint::from_static("http://snapshotter.invalid").connect_with_connector_lazy(connector))
 }
 
-fn mirror_config(dir: &Path) -> PathBuf {
-    dir.join("p2p.toml")
+/// runc's state is shared by every containerd of the machine.
+fn unique(container: &str) -> String {
+    format!("{container}-{}", std::process::id())
 }
 
 fn start_snapshotter(dir: &Path) -> Result<Process> {
@@ -269,6 +247,6 @@ fn start_snapshotter(dir: &Path) -> Result<Process> {
     }
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
-    snapshotter.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(snapshotter)
 }

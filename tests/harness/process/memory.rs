@@ -35,6 +35,7 @@ pub fn peak_anonymous(command: &mut Command) -> Result<u64> {
         if let Some(status) = child.try_wait()? {
             break status;
         }
+        // The interval between two samples.
         std::thread::sleep(Duration::from_millis(10));
     };
     ensure!(status.success(), "{command:?} ended with {status}");

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::cluster::network::NETNS;
 use nydus_tests::cluster::{Cluster, ClusterOptions, DEBUG_LOG, Endpoint, REPOSITORY, Seeds, noise};
 use nydus_tests::image::converted::Converted;
@@ -107,11 +108,7 @@ fn pull_plain_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Res
         Cluster::in_parallel(&cluster.all_nodes(), pull, || Ok(()))
     })?;
     for containerd in &mut containerds {
-        ensure!(
-            containerd.process.stop(Duration::from_secs(10))?,
-            "containerd did not stop: {}",
-            containerd.process.log()
-        );
+        ensure!(containerd.process.stop(wait::PATIENCE)?, "containerd did not stop: {}", containerd.process.log());
     }
     Ok(())
 }
@@ -146,12 +143,7 @@ fn check_nydusctl(cluster: &Cluster) -> Result<()> {
     let digest = blobs.lines().find_map(|line| line.split(' ').find(|word| word.starts_with("sha256:")));
     let (digest, socket) = (digest.context("a blob")?, cluster.dir(1).join("data/control.sock"));
     run(Command::new(bin("nydusctl")?).args(["swarm", "forget", digest, "--socket"]).arg(socket))?;
-    let begin = Instant::now();
-    while show("blobs")?.contains(digest) {
-        ensure!(begin.elapsed() < Duration::from_secs(60), "{digest} is not forgotten");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    Ok(())
+    wait::until("the blob to be forgotten", || show("blobs").map(|blobs| !blobs.contains(digest)))
 }
 
 async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: u64) -> Result<()> {
@@ -164,11 +156,8 @@ async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: 
         std::thread::scope(|scope| {
             scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
             cluster.read_while(&[0, 1, 2], endpoint, &path, &bytes, || {
-                let begin = Instant::now();
-                while (cluster.traffic() - before).bytes < size / 3 && begin.elapsed() < Duration::from_secs(30) {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                Ok(victim.crash()?)
+                wait::promptly("a third of the blob", || (cluster.traffic() - before).bytes >= size / 3)?;
+                victim.crash()
             })
         })
     })?;
@@ -190,7 +179,7 @@ async fn partition_and_heal(cluster: &Cluster) -> Result<()> {
         cluster.net.heal(node, [2, 3])?;
     }
     cluster.wait_converged()?;
-    // Wait twice `dead`, until nodes retry the peers that were unreachable.
+    // The rule is one of time: after twice `dead`, nodes retry the peers that were unreachable.
     std::thread::sleep(Duration::from_secs(4));
     let (path, bytes) = cluster.push(23, 24 << 20).await?;
     check_egress(cluster, "healed", size, 105, || {

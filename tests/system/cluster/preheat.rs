@@ -45,7 +45,12 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
     ensure!(refusal.contains("nothing for the platform linux/mips"), "{refusal}");
     ensure!(preheat("linux/s390x")?.contains("on 3 of 3 nodes"));
 
-    let origin = |node| cluster.metric(node, "nydus_p2p_source_bytes_total{source=\"registry\"}").unwrap_or(0);
+    let origin = |node| {
+        cluster
+            .mirror(node)
+            .and_then(|mirror| mirror.metric("nydus_p2p_source_bytes_total{source=\"registry\"}"))
+            .unwrap_or(0)
+    };
     let (layer, read) = (&layers[1].gzip, [0, 1, 2].map(origin));
     ensure!(read[0] / layer.len() as u64 == 1 && read[1..] == [0, 0], "{read:?}\n{}", cluster.decisions());
     let path = format!("/v2/{REPOSITORY}/blobs/sha256:{}", Algorithm::Sha256.digest(layer));

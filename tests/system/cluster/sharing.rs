@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_tests::cluster::noise;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::rawtar::{self, Entry, file};
@@ -12,7 +13,7 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::{SwarmSettings, start_mirror};
-use nydus_tests::process::{Process, READY_TIMEOUT, free_port, nydusify, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -28,8 +29,7 @@ struct Cluster {
 /// A mirror, and a nydusd that reads through it.
 struct Member {
     mounted: Mounted,
-    mirror: Process,
-    health: u16,
+    mirror: Mirror,
     dir: PathBuf,
 }
 
@@ -53,27 +53,16 @@ impl Cluster {
     fn join(&mut self, image: &Converted) -> Result<Member> {
         let (dir, host) = (self.scratch.dir(&format!("n{}", self.seeds.len()))?, &self.registry.host);
         let swarm = SwarmSettings::new(self.scratch.path(), &self.seeds)?;
-        let (port, health, metrics) = (free_port()?, free_port()?, free_port()?);
-        let config = format!(
-            "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{health}\"\nmetrics_listen = \"127.0.0.1:{metrics}\"\n\
-             data_dir = {:?}\nkeep_free = \"0%\"\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n{}",
-            dir.join("p2p"),
-            swarm.section()
-        );
-        std::fs::write(dir.join("p2p.toml"), config)?;
+        let config = Config::stable_ports()?.registry(host).text(&swarm.section());
         self.seeds.push(swarm.listen);
-        let mut mirror = start_mirror(&dir, &dir.join("p2p.toml"), health, &[])?;
-        let (url, all) =
-            (format!("http://127.0.0.1:{metrics}/metrics"), format!("swarm_members {}\n", self.seeds.len()));
-        mirror.wait_until(READY_TIMEOUT, || {
-            run(Command::new("curl").args(["-s", &url])).is_ok_and(|it| it.contains(&all))
-        })?;
-        let mirrors = [json!({"host": format!("http://127.0.0.1:{port}")})];
+        let mirror = start_mirror(&dir, config, &[])?;
+        mirror.wait_for_members(self.seeds.len())?;
+        let mirrors = [json!({"host": mirror.url()})];
         let config = json!({"mode": "direct", "device": {
             "backend": {"type": "registry", "config": {"scheme": "http", "host": host, "repo": "app", "mirrors": mirrors}},
             "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
         }});
-        Ok(Member { mounted: Mounted::start(&image.bootstrap, &config, &dir)?, mirror, health, dir })
+        Ok(Member { mounted: Mounted::start(&image.bootstrap, &config, &dir)?, mirror, dir })
     }
 }
 
@@ -96,16 +85,16 @@ async fn second_node_prefetches_the_first_nodes_start_for_the_next_tag() -> Resu
     let (read, unread) = (noise(1, 100_000), noise(2, 300_000));
     let first = cluster.push("one", vec![file("read", &read[..]), file("unread", &unread[..])]).await?;
     let next = cluster.push("two", vec![file("unread", &unread[..]), file("renamed", &read[..])]).await?;
-    let mut one = cluster.join(&first)?;
+    let one = cluster.join(&first)?;
     ensure!(std::fs::read(one.mounted.path.join("read"))? == read);
     let has_document = || {
         std::fs::read_dir(one.dir.join("p2p/documents"))
             .is_ok_and(|mut all| all.any(|it| it.is_ok_and(|it| it.file_name() != "new")))
     };
-    one.mirror.wait_until(READY_TIMEOUT, has_document)?;
+    one.mirror.until("the profile", has_document)?;
 
     let mut two = cluster.join(&next)?;
-    two.mounted.process.wait_until(READY_TIMEOUT, || allocated(&two.dir.join("cache")) >= read.len() as u64)?;
+    two.mounted.process.wait_until(|| allocated(&two.dir.join("cache")) >= read.len() as u64)?;
     ensure!(allocated(&two.dir.join("cache")) < unread.len() as u64, "more than the profile was fetched");
     Ok(())
 }
@@ -122,7 +111,7 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
     ensure!(std::fs::read(one.mounted.path.join("weights"))? == weights);
 
     let (cache, blobs) = (one.dir.join("cache"), one.dir.join("p2p/blobs"));
-    one.mirror.wait_until(READY_TIMEOUT, || allocated(&blobs) < 2 << 20)?;
+    one.mirror.until("the offload", || allocated(&blobs) < 2 << 20)?;
     let files = [data_files(&cache), data_files(&blobs)].concat();
     run(Command::new("sync").args(&files))?;
     let resident = run(Command::new("fincore").args(["-bnro", "RES"]).args(&files))?;
@@ -132,8 +121,7 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
         "in the page cache: {resident}"
     );
 
-    one.mirror.crash()?;
-    one.mirror = start_mirror(&one.dir, &one.dir.join("p2p.toml"), one.health, &[])?;
+    one.mirror.restart()?;
     let two = cluster.join(&image)?;
     // The registry confirms the caller's right, and could give only zeros.
     let stored = run(Command::new("find")

@@ -13,13 +13,13 @@ fn second_node_gets_model_from_peers() -> Result<()> {
     let (mut site, files) = (Site::new("get-model")?, model(1, 9 * MIB + 5));
     let other = ("pytorch_model.bin".to_owned(), Content::noise(2, MIB));
     let commit = site.hub.push("Org/paged", &[&files[..], std::slice::from_ref(&other)].concat());
-    let mut one = site.join("")?;
+    let one = site.join("")?;
     let first = one.json(&["get", "hf://Org/paged"])?;
     ensure!(first["url"] == format!("hf://Org/paged@{commit}"), "{first}");
     ensure_tree(&one.dir.join("paged"), &files)?;
     let sent = site.hub.sent();
     ensure!(sent < 10 * MIB, "the hub sent {sent} bytes");
-    let mut two = site.join("")?;
+    let two = site.join("")?;
     two.await_members(2).and_then(|()| one.await_members(2))?;
     let second = two.json(&["get", &format!("hf:///Org/paged@{commit}"), "-o", "a/b"])?;
     ensure!(first["percent_from_peers"] == 0 && second["percent_from_peers"] == 100, "{first} {second}");

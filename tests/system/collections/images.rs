@@ -24,13 +24,11 @@ const TRUSTING: &str = "trust_peer_sums = true";
 impl Member {
     /// Returns a manifest and its digest; it asks again as containerd does.
     fn manifest(&self, repository: &str, reference: &str, headers: &[&str]) -> Result<(Value, String)> {
-        loop {
-            let answer = self.get(&format!("/v2/{repository}/manifests/{reference}"), headers)?;
-            if answer.status != 429 {
-                ensure!(answer.status == 200, "{answer:?}");
-                return Ok((serde_json::from_slice(&answer.body)?, answer.header("docker-content-digest").to_owned()));
-            }
-        }
+        let path = format!("/v2/{repository}/manifests/{reference}");
+        let answer =
+            self.mirror.until(&path, || self.get(&path, headers).map(|it| (it.status != 429).then_some(it)))?;
+        ensure!(answer.status == 200, "{answer:?}");
+        Ok((serde_json::from_slice(&answer.body)?, answer.header("docker-content-digest").to_owned()))
     }
 
     fn stack(&self) -> Result<Stack> {

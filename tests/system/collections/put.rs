@@ -34,7 +34,7 @@ fn put_outlives_its_node_and_restarts() -> Result<()> {
     let name = one.run(&["put", "checkpoint"])?;
     one.mirror.crash()?;
 
-    let (mut replica, mut reader) = if holds(&two) { (two, three) } else { (three, two) };
+    let (mut replica, reader) = if holds(&two) { (two, three) } else { (three, two) };
     ensure!(holds(&replica) && !holds(&reader), "one other node holds it");
     replica.restart()?;
     replica.run(&["cache", "prune", "--unused"])?;
@@ -63,7 +63,7 @@ fn put_outlives_its_node_and_restarts() -> Result<()> {
 #[test]
 fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
     let (mut site, files) = (Site::new("put-kill")?, model(2, 40 * MIB));
-    let [mut one, mut two] = site.cluster(["", ""])?;
+    let [mut one, two] = site.cluster(["", ""])?;
     write(&one.dir, &files[..1])?;
     // So the put cannot end before the kill.
     kill(two.mirror.pid(), Signal::SIGSTOP)?;
@@ -153,7 +153,7 @@ fn lost_replica_is_replaced() -> Result<()> {
     let [mut one, two, three] = site.cluster(["", "", ""])?;
     write(&one.dir.join("m"), &files)?;
     let name = one.run(&["put", "m"])?;
-    let (mut replica, mut spare) = if holds(&two) { (two, three) } else { (three, two) };
+    let (mut replica, spare) = if holds(&two) { (two, three) } else { (three, two) };
     replica.mirror.crash()?;
     spare.until(holds)?;
     one.mirror.crash()?;

@@ -9,19 +9,19 @@ const MARKUP: &str = "<img src=x onerror=document.title='broken'>&amp;";
 
 impl Member {
     fn status(&self) -> Value {
-        let answer = Answer::to("GET", &format!("http://127.0.0.1:{}/status.json", self.metrics), &[]);
+        let answer = self.mirror.ask(&self.mirror.metrics_listen, "GET", "/status.json", &[]);
         answer.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok()).unwrap_or_default()
     }
 
     /// Waits until the status is as expected, and returns it.
-    fn await_status(&mut self, holds: impl Fn(&Value) -> bool) -> Result<Value> {
-        let last = std::cell::RefCell::new(Value::Null);
-        let reached = self.until(|member| {
-            last.replace(member.status());
-            holds(&last.borrow())
+    fn await_status(&self, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+        let mut last = Value::Null;
+        let reached = self.mirror.until("the status", || {
+            last = self.status();
+            holds(&last)
         });
-        reached.with_context(|| last.borrow().to_string())?;
-        Ok(last.take())
+        reached.with_context(|| last.to_string())?;
+        Ok(last)
     }
 }
 
@@ -47,7 +47,7 @@ fn fill(site: &Site, member: &Member) -> Result<[String; 2]> {
 #[test]
 fn page_adds_up_and_hides_private_names() -> Result<()> {
     let mut site = Site::new("status")?;
-    let [mut first, mut second, mut third] = site.cluster(["", "", "show_private_names = true"])?;
+    let [mut first, mut second, third] = site.cluster(["", "", "show_private_names = true"])?;
     let [file, private] = fill(&site, &first)?;
     ensure!(
         second.get("/hf/hub/org/private/resolve/main/model.safetensors", &[])?.status == 401,
@@ -74,7 +74,7 @@ fn page_adds_up_and_hides_private_names() -> Result<()> {
     ensure!(top.starts_with("Healthy: 3 of 3 nodes up") && top.contains(&private) && top.contains(MARKUP), "{top}");
 
     // The node that knows the model's name keeps it.
-    first.mirror.stop(READY_TIMEOUT)?;
+    first.mirror.stop()?;
     first.restart()?;
     third.await_status(|status| holders(status) == named && status["nodes"][1]["state"] == "ready")?;
     second.mirror.crash()?;
@@ -117,7 +117,7 @@ fn preheat_names_failed_nodes_and_continues() -> Result<()> {
 #[test]
 fn preheat_ends_when_its_origin_stays_down() -> Result<()> {
     let mut site = Site::new("preheat-outage")?;
-    let [mut first, _second] = site.cluster(["", ""])?;
+    let [first, _second] = site.cluster(["", ""])?;
     site.hub.push("org/model", &model(1, 20 * MIB));
     let url = "hf://org/model";
     site.hub.cdn.state().fault = Some(Fault::Down);
@@ -139,13 +139,10 @@ fn released_node_is_named_as_unsupported() -> Result<()> {
         return Ok(());
     };
     let mut site = Site::new("preheat-released")?;
-    let ([mut first, _second], dir) = (site.cluster(["", ""])?, site.scratch.dir("released")?);
+    let ([first, _second], dir) = (site.cluster(["", ""])?, site.scratch.dir("released")?);
     let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?;
-    let ports = ["listen", "health_listen", "metrics_listen"].map(|key| format!("{key} = \"127.0.0.1:0\"\n")).concat();
-    std::fs::write(dir.join("p2p.toml"), format!("{ports}data_dir = {:?}\n{}", dir.join("p2p"), swarm.section()))?;
-    let mut command = Command::new(released);
-    command.arg("--config").arg(dir.join("p2p.toml"));
-    let _old = Process::start("nydus-p2p", command, &dir.join("log"))?;
+    let config = Config::any_ports().unset("keep_free").text(&swarm.section());
+    let _old = Mirror::start(Command::new(released), &dir, &config)?;
     first.await_members(3)?;
     site.files.put("/public/a", &Content::noise(1, 24 * MIB));
     let url = format!("{}/public/a", site.files.server.url());
@@ -163,7 +160,11 @@ fn rendered(member: &Member) -> Result<String> {
     // Nothing else can be reached.
     browser.args(["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]);
     browser.arg(format!("--user-data-dir={}", member.dir.join("browser").display()));
-    run(browser.args(["--virtual-time-budget=1500", "--dump-dom", &format!("http://127.0.0.1:{}/", member.metrics)]))
+    run(browser.args([
+        "--virtual-time-budget=1500",
+        "--dump-dom",
+        &format!("http://{}/", member.mirror.metrics_listen),
+    ]))
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
         return Ok(());
     }
     let mut site = Site::new("page")?;
-    let [mut first, mut second, mut third] = site.cluster(["", "", ""])?;
+    let [first, mut second, mut third] = site.cluster(["", "", ""])?;
     let page = rendered(&first)?;
     ensure!(page.contains("Healthy · 3 nodes") && page.contains("Nothing is cached yet"), "{page}");
 
@@ -189,7 +190,7 @@ fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
     );
 
     // A node that leaves is no problem, and one that is killed is.
-    second.mirror.stop(READY_TIMEOUT)?;
+    second.mirror.stop()?;
     first.await_status(|status| status["nodes"][1].is_object() && status["nodes"][2].is_null())?;
     ensure!(rendered(&first)?.contains("Healthy · 2 nodes"));
     second.restart()?;

@@ -409,7 +409,7 @@ fn optimize_builds_prefetched_startup_blob() -> Result<()> {
             fs::metadata(path).map_or(0, |data| 512 * std::os::unix::fs::MetadataExt::blocks(&data))
         };
         let expected: u64 = table.iter().sum();
-        mounted.process.wait_until(std::time::Duration::from_secs(20), || cached(&hot) >= expected)?;
+        mounted.process.wait_until(|| cached(&hot) >= expected)?;
         ensure!(cached(&old) == 0, "{name}: {} bytes of the old blob were fetched, too", cached(&old));
         let lines = tree::differences(&tree::read(&mounted.path)?, &source.table, |_, _, _| {});
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));

@@ -1,9 +1,10 @@
 //! Replays the fuzz corpora: no input may panic, hang or exhaust memory.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::parsers;
 
 #[test]
@@ -25,7 +26,7 @@ fn corpora_break_no_parser() -> Result<()> {
                 flipped[at] ^= 1 << (at % 8);
                 parser(&flipped);
             }
-            ensure!(begin.elapsed() < Duration::from_secs(60), "{} hangs", path.display());
+            ensure!(begin.elapsed() < wait::PATIENCE, "{} hangs", path.display());
             inputs += 1;
         }
         ensure!(inputs > 0, "the corpus of {name} is empty");

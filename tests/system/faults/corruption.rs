@@ -3,10 +3,10 @@
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::{Bootstrap, Kind};
+use nydus_test_support::wait;
 use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
@@ -56,20 +56,16 @@ fn largest(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Largest> {
 
 /// Waits until the chunk map lists these chunks: nydusd replies to reads before it has written them.
 fn wait_recorded(map: &Path, chunks: &[u64]) -> Result<()> {
-    let begin = Instant::now();
-    loop {
+    wait::until_ok(&format!("the records of {chunks:?}"), || {
         let bytes = fs::read(map)?;
         let (records, _) = bytes.get(128..).unwrap_or_default().as_chunks::<64>();
         let known: Vec<u64> = records
             .iter()
             .map(|record| u64::from_le_bytes(*record.first_chunk().expect("a record has at least 8 bytes")))
             .collect();
-        if chunks.iter().all(|chunk| known.contains(chunk)) {
-            return Ok(());
-        }
-        ensure!(begin.elapsed() < Duration::from_secs(60), "not recorded: {chunks:?}, only {known:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        ensure!(chunks.iter().all(|chunk| known.contains(chunk)), "only {known:?}");
+        Ok(())
+    })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Option<i32>> {

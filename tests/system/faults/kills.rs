@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
@@ -87,6 +88,7 @@ impl KillTime {
                 Self::Step(wanted, after) if step == wanted && since.elapsed() >= after => return self,
                 Self::Step(..) => {}
             }
+            // Time is the subject: this is the resolution of a kill's moment.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -174,13 +176,11 @@ async fn find_leaks(stack: &Stack) -> Result<Vec<Leak>> {
 /// Returns the leaks after a grace period: directories and shims disappear shortly after the call that removes them.
 async fn remaining_leaks(stack: &Stack) -> Result<Vec<Leak>> {
     let started = Instant::now();
-    loop {
+    wait::until_async("the end of the grace period", async || {
         let leaks = find_leaks(stack).await?;
-        if leaks.is_empty() || started.elapsed() > Duration::from_secs(10) {
-            return Ok(leaks);
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        anyhow::Ok((leaks.is_empty() || started.elapsed() > Duration::from_secs(10)).then_some(leaks))
+    })
+    .await
 }
 
 fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
@@ -196,10 +196,7 @@ fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
             }
             Ok(())
         }
-        Victim::Mirror => {
-            stack.mirror.as_mut().context("the stack has no mirror")?.crash()?;
-            stack.restart_mirror()
-        }
+        Victim::Mirror => stack.mirror.as_mut().context("the stack has no mirror")?.restart(),
         Victim::Containerd => {
             stack.containerd.process.crash()?;
             stack.containerd.restart()
@@ -236,13 +233,15 @@ async fn round(
     // An interrupted pull is repeated; containerd may need some time to recover its shims.
     let limit = Duration::from_secs(60);
     let killed_at = Instant::now();
-    while let Err(error) = run_container(stack, image, &next).await {
+    let works = async || {
+        let Err(error) = run_container(stack, image, &next).await else { return Ok(true) };
         let _ = run(stack.ctr().args(["containers", "rm", &next]));
         if killed_at.elapsed() > limit {
             bail!("{victim:?} at {time:?}: no container works any more: {error:#}\n{}", stack.log());
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        Ok(false)
+    };
+    wait::until_async("a container", works).await?;
     ensure!(started.elapsed() < Duration::from_secs(300), "a round took {:?}", started.elapsed());
     let worked = killed_at.elapsed();
     clean_up(stack).await?;
@@ -260,17 +259,8 @@ async fn round(
 
 /// Removes everything, after the interrupted `ctr` has exited: its cleanup would race with this one.
 async fn clean_up(stack: &Stack) -> Result<()> {
-    let started = Instant::now();
-    while !stack.processes("ctr").is_empty() && started.elapsed() < Duration::from_secs(60) {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    while let Err(error) = stack.remove_everything() {
-        if started.elapsed() > Duration::from_secs(75) {
-            return Err(error);
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    Ok(())
+    wait::until_async("the end of ctr", async || stack.processes("ctr").is_empty()).await?;
+    wait::until_ok_async("the cleanup", async || stack.remove_everything()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

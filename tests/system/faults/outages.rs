@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
+use nydus_test_support::wait;
 use nydus_tests::image::{self, rawtar, smoke};
 use nydus_tests::node::cri::{Container, Cri, Exit};
 use nydus_tests::node::{Node, Private, Setup, cache};
@@ -14,14 +15,13 @@ use nydus_tests::process::run;
 use nydus_tests::registry::auth_proxy::{PASSWORD, USER};
 use nydus_tests::registry::authority::Authority;
 use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
+use nydusd::api::client::Client;
+use tokio::task::JoinHandle;
 
 /// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth. So are files with
 /// one extension, so each has its own.
 const FILES: usize = 24;
 const FILE_BYTES: usize = 1 << 20;
-
-/// A generous limit for any wait.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the content of `/cold/file.NUMBER`: incompressible and unique.
 fn cold(number: usize) -> Vec<u8> {
@@ -43,7 +43,23 @@ async fn fixture(purpose: &str) -> Result<Fixture> {
 /// Reads `/cold/file.NUMBER` in a container.
 async fn read(cri: &Cri, container: &Container, number: usize) -> Result<Exit> {
     let script = format!("sha256sum < /cold/file.{number}");
-    cri.exec(container, &["/bin/sh", "-c", &script], WAIT_TIMEOUT).await
+    cri.exec(container, &["/bin/sh", "-c", &script], wait::PATIENCE).await
+}
+
+/// Starts a read in an outage, and returns once nydusd has it.
+async fn start_cold_read(
+    cri: &Cri,
+    container: &Container,
+    number: usize,
+    node: &Node,
+) -> Result<JoinHandle<Result<Exit>>> {
+    let cri = cri.clone();
+    let container = container.clone();
+    let reading = tokio::spawn(async move { read(&cri, &container, number).await });
+    let nydusd = Client::new(node.nydusd_sockets().remove(0));
+    let has_arrived = async || reading.is_finished() || nydusd.inflight().await.is_ok_and(|reads| !reads.is_empty());
+    wait::until_async("the cold read", has_arrived).await?;
+    Ok(reading)
 }
 
 fn is_correct(ended: &Exit, number: usize) -> bool {
@@ -88,7 +104,7 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
     check(&cri, &container, 0, &node).await?;
 
     // The bytes came through the mirror.
-    let mirrored = node.mirror_metric("nydus_p2p_served_bytes_total", "")?;
+    let mirrored = node.mirror.metric("nydus_p2p_served_bytes_total")?;
     ensure!(mirrored as usize >= FILE_BYTES, "only {mirrored} bytes came through the mirror\n{}", node.nydusd_log());
     ensure!(fixture.proxy.counters.blobs.load(Ordering::Relaxed) > 0, "the store was not used");
 
@@ -117,6 +133,7 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
     let before = fixture.proxy.counters.tokens.load(Ordering::Relaxed);
     for number in [0, 6, 12, 18] {
         check(&short_cri, &short_container, number, &short).await?;
+        // Time is the subject: a token's lifetime passes.
         tokio::time::sleep(Duration::from_millis(1200)).await;
     }
     ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) > before, "no token was renewed");
@@ -144,13 +161,10 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     fixture.proxy.block();
     // Before the cold read, whose deadline a slow start would use up.
     let second = idle(&cri, "second", &fixture).await?;
-    let waiting = {
-        let cri = cri.clone();
-        let id = container.clone();
-        tokio::spawn(async move { read(&cri, &id, 8).await })
-    };
+    let waiting = start_cold_read(&cri, &container, 8, &node).await?;
     check(&cri, &container, 0, &node).await?;
     check(&cri, &second, 4, &node).await?;
+    // Time is the subject: the outage outlasts the first retries.
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
     fixture.proxy.unblock();
@@ -158,13 +172,10 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     ensure!(is_correct(&ended, 8), "{ended:?}\n{}", node.nydusd_log());
 
     // The registry restarts behind the proxy, which responds with 502 meanwhile.
-    node.restart_mirror()?;
+    node.mirror.restart()?;
     fixture.registry.process.crash()?;
-    let waiting = {
-        let cri = cri.clone();
-        let id = container.clone();
-        tokio::spawn(async move { read(&cri, &id, 12).await })
-    };
+    let waiting = start_cold_read(&cri, &container, 12, &node).await?;
+    // Time is the subject: the outage outlasts the first retries.
     tokio::time::sleep(Duration::from_secs(1)).await;
     check(&cri, &container, 8, &node).await?;
     fixture.registry.restart()?;
@@ -181,10 +192,7 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
         "no warning names the registry:\n{log}"
     );
     fixture.proxy.unblock();
-    let begin = Instant::now();
-    while !is_correct(&read(&cri, &container, 16).await?, 16) {
-        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the failure was cached:\n{}", node.nydusd_log());
-    }
+    check(&cri, &container, 16, &node).await?;
 
     // nydusd dies while all sources are down: old and new containers read cached data, and cold reads wait.
     node.mirror.crash()?;
@@ -192,24 +200,14 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     let daemons = node.nydusd_pids();
     ensure!(daemons.len() == 1, "{daemons:?}");
     kill(daemons[0], Signal::SIGKILL)?;
-    let begin = Instant::now();
-    let third = loop {
-        match idle(&cri, &format!("third-{}", begin.elapsed().as_millis()), &fixture).await {
-            Ok(container) => break container,
-            Err(error) => ensure!(begin.elapsed() < WAIT_TIMEOUT, "no new container works: {error:#}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+    let third = idle(&cri, "third", &fixture).await?;
     check(&cri, &third, 0, &node).await?;
-    let waiting = {
-        let cri = cri.clone();
-        let id = third.clone();
-        tokio::spawn(async move { read(&cri, &id, 20).await })
-    };
+    let waiting = start_cold_read(&cri, &third, 20, &node).await?;
+    // Time is the subject: the outage outlasts the first retries.
     tokio::time::sleep(Duration::from_secs(1)).await;
     ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
     fixture.proxy.unblock();
-    node.restart_mirror()?;
+    node.mirror.restart()?;
     let ended = waiting.await??;
     ensure!(is_correct(&ended, 20), "{ended:?}\n{}", node.nydusd_log());
     ensure!(!node.nydusd_pids().contains(&daemons[0]), "the killed daemon still runs");
@@ -225,7 +223,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
         return Ok(());
     }
     let fixture = fixture("cached").await?;
-    fixture.proxy.set_lifetimes(Duration::from_secs(1), WAIT_TIMEOUT);
+    fixture.proxy.set_lifetimes(Duration::from_secs(1), wait::PATIENCE);
     let mut node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
     let cri = fixture.pull(&node).await?;
     let container = idle(&cri, "reader", &fixture).await?;
@@ -235,6 +233,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
     node.wait_for_backfill()?;
     // All tokens expire, and none can be renewed.
     fixture.proxy.block();
+    // Time is the subject: a token's lifetime passes.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     let own = node.dir.join("cache");
     let forget = || {
@@ -249,7 +248,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
     forget()?;
     check(&cri, &container, 6, &node).await?;
     node.mirror.crash()?;
-    node.restart_mirror()?;
+    node.mirror.restart()?;
     check(&cri, &container, 12, &node).await
 }
 
@@ -265,6 +264,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     // One container slowly reads all files while each component goes down and comes back.
     let script = format!("for i in $(ls /cold); do sha256sum < /cold/$i || exit 1; sleep 0.2; done; {}", smoke::CHECK);
     let reader = cri.start("reader", &fixture.image(), &["/bin/sh", "-c", &script]).await?;
+    // The length of each outage; any other must do as well.
     let pause = Duration::from_millis(700);
     tokio::time::sleep(pause).await;
     node.mirror.crash()?;
@@ -274,12 +274,12 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     node.snapshotter.crash()?;
     fixture.registry.restart()?;
     tokio::time::sleep(pause).await;
-    node.restart_mirror()?;
+    node.mirror.restart()?;
     node.restart_snapshotter()?;
     fixture.proxy.block();
     tokio::time::sleep(pause).await;
     fixture.proxy.unblock();
-    let ended = cri.wait(&reader, WAIT_TIMEOUT).await?;
+    let ended = cri.wait(&reader, wait::PATIENCE).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
     for number in 0..FILES {
         let sum = Algorithm::Sha256.digest(&cold(number)).to_string();
@@ -301,7 +301,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     for number in [12, 16, 20] {
         check(&second_cri, &container, number, &second).await?;
     }
-    let from_peer = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
+    let from_peer = second.mirror.metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
     ensure!(from_peer as usize >= FILE_BYTES, "only {from_peer} bytes came from the first node");
     ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
     Ok(())
@@ -362,6 +362,7 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
 
     // The secret expires under a running container; the error names the remedy.
     fixture.proxy.set_password("the next one");
+    // Time is the subject: a token's lifetime passes.
     tokio::time::sleep(Duration::from_millis(3000)).await;
     let begin = Instant::now();
     let refused = read(&containers, &container, 8).await?;

@@ -1,9 +1,8 @@
 //! A snapshot of the messages that a new user sees. After rewording one, run this test with `INSTA_UPDATE=always`.
 
-use std::time::Instant;
-
 use anyhow::{Context, Result, ensure};
-use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
+use nydus_test_support::wait;
+use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, Release, deliver};
 use super::page::Page;
@@ -53,10 +52,7 @@ async fn messages_match_snapshot() -> Result<()> {
     let (cri, plain) = (node.cri().await?, "localhost:5000/app:4-nydus");
     cri.pull(plain).await?;
     // The snapshotter does not wait for a slow probe, so the first containers may start.
-    let begin = Instant::now();
-    while cri.run("plain", plain, &["/bin/true"]).await.is_ok() {
-        ensure!(begin.elapsed() < WAIT_TIMEOUT, "a registry without TLS is accepted");
-    }
+    wait::until_async("a refusal", async || cri.run("plain", plain, &["/bin/true"]).await.is_err()).await?;
     seen.logged(SNAPSHOTTER, "WARN.*localhost:5000")?;
 
     seen.section("mirror unreachable");

@@ -125,7 +125,7 @@ async fn cluster(nodes: &[Machine]) -> Result<()> {
     first.sh(page.block("Registries", 1)?)?;
     first.until("curl -fsS 127.0.0.1:4003/healthy")?;
     first.sh(&format!("ctr images pull --hosts-dir /etc/containerd/certs.d {APP}:4"))?;
-    ensure!(metric(first, "served_bytes_total")? > 0, "containerd bypasses the mirror");
+    ensure!(first.mirror_metrics()?.count("nydus_p2p_served_bytes_total") > 0, "containerd bypasses the mirror");
 
     let key = "/etc/nydus/cluster.key";
     first.sh(page.block("Set up a cluster", 0)?)?;
@@ -167,7 +167,7 @@ async fn share(nodes: &[Machine], tag: u8) -> Result<()> {
         let app = App::start(node, tag).await?;
         app.read_cold().await?;
         app.remove().await?;
-        from_peers += metric(node, r#"source_bytes_total{source="peer"}"#)?;
+        from_peers += node.mirror_metrics()?.count(r#"nydus_p2p_source_bytes_total{source="peer"}"#);
     }
     ensure!(from_peers > 0, "no node received data from a peer");
     Ok(())
@@ -205,10 +205,4 @@ fn prints(node: &Machine, script: &str, expected: &str) -> Result<()> {
 
 fn on_all(nodes: &[Machine], script: &str) -> Result<()> {
     nodes.iter().try_for_each(|node| node.sh(script).map(drop))
-}
-
-/// A counter of the mirror; one with labels is absent until its first increment.
-fn metric(node: &Machine, name: &str) -> Result<u64> {
-    let (text, prefix) = (node.sh("curl -fsS 127.0.0.1:4002/metrics")?, format!("nydus_p2p_{name} "));
-    Ok(text.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or("0").parse()?)
 }

@@ -84,7 +84,7 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
 }
 
 async fn ensure_mirrored(node: &Machine, tag: u8) -> Result<()> {
-    let served = || node.sh("curl -fsS 127.0.0.1:4002/metrics | grep ^nydus_p2p_served_bytes_total");
+    let served = || node.mirror_metrics().map(|metrics| metrics.count("nydus_p2p_served_bytes_total"));
     let before = served()?;
     node.cri().await?.pull(&format!("{APP}:{tag}")).await?;
     ensure!(served()? != before, "containerd pulls past the mirror");

@@ -1,9 +1,10 @@
 //! The systemd units on a machine in namespaces, through restarts and a reboot.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::node::machine::{Machine, Network};
@@ -118,10 +119,8 @@ async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     cri.pull(&format!("{}/pause:1", registry.host)).await?;
     cri.pull(&image).await?;
     let saver = cri.start("saver", &image, &["/bin/sh", "-c", SAVER]).await?;
-    let begin = Instant::now();
-    while cri.exec(&saver, &["/bin/cat", "/ready"], WAIT_TIMEOUT).await?.code != 0 {
-        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the container is not ready");
-    }
+    let is_ready = async || cri.exec(&saver, &["/bin/cat", "/ready"], WAIT_TIMEOUT).await.map(|ended| ended.code == 0);
+    wait::until_async("the container", is_ready).await?;
     for victim in ["nydusd", "containerd-nydus"] {
         machine.run(&["systemctl", "restart", "nydus-snapshotter"])?;
         machine.run(&["pkill", "-KILL", "--ns", "1", "-x", &victim[..victim.len().min(15)]])?;

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nydus_rafs::Algorithm;
+use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cri::Container;
@@ -87,8 +88,14 @@ pub(super) fn convert(node: &Machine, tag: u8) -> Result<String> {
 
 /// Waits until the mirror of each node counts exactly these nodes.
 pub(super) fn await_cluster(nodes: &[Machine]) -> Result<()> {
-    let count = format!("curl -fsS 127.0.0.1:4002/metrics | grep -x 'nydus_p2p_swarm_members {}'", nodes.len());
-    nodes.iter().try_for_each(|node| node.until(&count).map(drop))
+    for node in nodes {
+        wait::until_ok("the cluster", || {
+            let members = node.mirror_metrics()?.count("nydus_p2p_swarm_members");
+            ensure!(members == nodes.len() as u64, "a node counts {members} of {} members", nodes.len());
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// A running container of `APP:tag-nydus`.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_tests::node::Private;
 use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use nydus_tests::registry::authority::Authority;
@@ -65,7 +66,7 @@ async fn second_node_is_lazy_and_proves_index() -> Result<()> {
     until(&second, || Ok(output(&second, &image, "true").is_ok()))?;
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
 
-    command(&second, "--detach", &image, "sleep 600")?;
+    detach(&second, &image, "sleep 600")?;
     ensure!(second.snapshotter.log().contains(PROVED) || !is_on_erofs(&second)?, "on EROFS before the proof");
     await_log(&second, PROVED, 1)?;
     ensure!(await_claims(&second, &layers)?.iter().all(|claim| claim["signer"].is_null()), "it vouches itself");
@@ -158,13 +159,13 @@ async fn false_index_quarantines_signer_and_serves_no_new_container() -> Result<
     }
     await_claims(&node, &layers)?;
     pull_lazily(&node, &image, top).await?;
-    command(&node, "--detach", &image, "test -e /forged-name && sleep 600")?;
+    detach(&node, &image, "test -e /forged-name && sleep 600")?;
 
     await_log(&node, "this image rests on a false layer index", 1)?;
     let container = run(node.containerd.ctr().args(["-n", "k8s.io", "containers", "ls", "-q"]))?;
     let log = node.snapshotter.log();
     ensure!(log.lines().any(|line| line.contains("false layer index") && line.contains(container.trim())), "{log}");
-    ensure!(node.mirror_metric("nydus_p2p_swarm_quarantines_total", "")? == 1);
+    ensure!(node.mirror.metric("nydus_p2p_swarm_quarantines_total")? == 1);
     let refused = format!("{:#}", output(&node, &image, "true").expect_err("the index is false"));
     ensure!(refused.contains("has signed a false layer index"), "{refused}");
 
@@ -219,21 +220,16 @@ async fn released_nodes_do_no_harm() -> Result<()> {
     for name in ["old1", "old2", "old3"] {
         let (dir, host) = (site.scratch.dir(name)?, &site.link.host);
         let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?.section();
-        let listens = ["", "health_", "metrics_"].map(|kind| format!("{kind}listen = \"127.0.0.1:0\"\n")).concat();
-        let text =
-            format!("{listens}data_dir = {dir:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n{swarm}");
-        std::fs::write(dir.join("p2p.toml"), text)?;
-        let mut command = Command::new(&released);
-        command.arg("--config").arg(dir.join("p2p.toml"));
-        old.push(nydus_tests::process::Process::start("nydus-p2p", command, &dir.join("log"))?);
+        let config = Config::any_ports().unset("keep_free").registry(host).text(&swarm);
+        old.push(Mirror::start(Command::new(&released), &dir, &config)?);
     }
-    [&first, &second].iter().try_for_each(|node| node.wait_for_members(5))?;
+    [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(5))?;
     first.cri().await?.pull(&image).await?;
     await_claims(&second, &layers)?;
     pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
     ensure!(
-        second.mirror_metric("nydus_p2p_swarm_quarantines_total", "")? == 0 && old.iter_mut().all(|it| it.is_running())
+        second.mirror.metric("nydus_p2p_swarm_quarantines_total")? == 0 && old.iter_mut().all(|it| it.is_running())
     );
     Ok(())
 }

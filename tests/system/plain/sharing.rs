@@ -38,9 +38,9 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
 
     site.link.block();
     first.mirror.crash()?;
-    first.restart_mirror()?;
+    first.mirror.restart()?;
     let second = site.join(&setup)?;
-    [&first, &second].iter().try_for_each(|node| node.wait_for_members(2))?;
+    [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
     set_hosts(&second.containerd, &site.link.host, Some(&second.mirror_url))?;
     let cri = second.cri().await?;
     cri.pull(&image).await.with_context(|| second.mirror.log())?;
@@ -76,11 +76,11 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
     let stored =
         run(std::process::Command::new("find").arg(&first.containerd.dir).args(["-name", &digest(&layers[1])]))?;
     std::fs::write(stored.trim(), vec![1; layers[1].gzip.len()])?;
-    first.restart_mirror()?;
+    first.mirror.restart()?;
     first.restart_snapshotter()?;
     await_log(&first, "does not match its digest", 1)?;
     await_log(&first, SHARED, 1)?;
-    [&first, &second].iter().try_for_each(|node| node.wait_for_members(2))?;
+    [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
 
     proxy.block();
     for path in ["manifests/1".to_owned(), format!("blobs/sha256:{}", digest(&layers[0]))] {

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{READY_TIMEOUT, bin, run};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -40,7 +41,7 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
         let text = template.replacen("snapshotter = \"overlayfs\"", keys, 1);
         let newer = format!("[plugins.\"io.containerd.cri.v1.images\"]\nuse_local_image_pull = true\n{keys}\n");
         fs::write(node.containerd.dir.join("config.toml"), text + &newer)?;
-        node.containerd.process.stop(READY_TIMEOUT)?;
+        node.containerd.process.stop(wait::PATIENCE)?;
         node.containerd.restart()
     };
     let ctr = |node: &Node, words: &str| run(node.containerd.ctr().args(["-n", "k8s.io"]).args(words.split(' ')));

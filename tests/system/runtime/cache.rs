@@ -3,15 +3,15 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;
+use nydus_test_support::wait;
 use nydus_tests::image::{self, Layer, debian, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{READY_TIMEOUT, bin, nydusify, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
@@ -71,7 +71,7 @@ impl Images {
     async fn start(&self, cri: &Cri, name: &str) -> Result<Container> {
         cri.pull(&self.name(name)).await?;
         let container = cri.start(name, &self.name(name), &["/bin/sh", "-c", "sleep 1000"]).await?;
-        let read = cri.exec(&container, &["/bin/sh", "-c", "sha256sum /own"], READY_TIMEOUT).await?;
+        let read = cri.exec(&container, &["/bin/sh", "-c", "sha256sum /own"], wait::PATIENCE).await?;
         ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
         Ok(container)
     }
@@ -108,22 +108,13 @@ fn field(listed: &Value, name: &str, key: &str) -> u64 {
     image.and_then(|image| image[key].as_u64()).unwrap_or_else(|| panic!("no {key} of {name} in {listed}"))
 }
 
-pub(super) fn eventually(what: &str, mut check: impl FnMut() -> Result<bool>) -> Result<()> {
-    let begin = Instant::now();
-    while !check()? {
-        ensure!(begin.elapsed() < READY_TIMEOUT, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
-}
-
 /// Removes a container, and waits until containerd has collected its snapshot and nydusd knows it.
 async fn remove(node: &Node, cri: &Cri, container: Container) -> Result<()> {
     cri.remove(container).await?;
     let lease = run(node.containerd.ctr().args(["leases", "create"]))?;
     run(node.containerd.ctr().args(["leases", "rm", "--sync", lease.trim()]))?;
-    eventually("an image is unused", || {
-        Ok(node.nydusd("/api/v1/cache")?.iter().any(|report| report.to_string().contains(r#""containers":0"#)))
+    wait::until("an image is unused", || {
+        anyhow::Ok(node.nydusd("/api/v1/cache")?.iter().any(|report| report.to_string().contains(r#""containers":0"#)))
     })
 }
 
@@ -150,8 +141,8 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
         // A chunk is written after its reader has it.
         let listed = raw(&node, "ls")?;
         let own = |name| -> Result<u64> { Ok(own_file(&node, &listed, name)?.1) };
-        eventually("an image is evicted", || Ok(own("idle").unwrap_or(0) < DATA || own("busy")? < DATA))?;
-        eventually("the quota holds", || Ok(raw(&node, "ls")?["total"]["nydusd"].as_u64() <= Some(quota)))?;
+        wait::until("an image is evicted", || anyhow::Ok(own("idle").unwrap_or(0) < DATA || own("busy")? < DATA))?;
+        wait::until("the quota holds", || anyhow::Ok(raw(&node, "ls")?["total"]["nydusd"].as_u64() <= Some(quota)))?;
         expect(&node, "ls", 0, &[])?;
         ensure!(own("busy")? >= DATA, "dedicated: {dedicated}");
 
@@ -202,7 +193,7 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
         "docker.io/library/site:latest",
     ]))?;
 
-    eventually("the new name is known", || Ok(raw(&node, "ls")?.to_string().contains("library/site")))?;
+    wait::until("the new name is known", || anyhow::Ok(raw(&node, "ls")?.to_string().contains("library/site")))?;
     expect(&node, "ls", 0, &[&images.name("web"), "docker.io/library/site:latest", "\nmirror "])?;
     let listed = raw(&node, "ls")?;
     ensure!(["web", "job"].map(|name| field(&listed, name, "containers")) == [1, 0], "{listed}");

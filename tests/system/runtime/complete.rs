@@ -6,14 +6,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
+use nydus_test_support::wait;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cache::data_files;
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{READY_TIMEOUT, run};
+use nydus_tests::process::run;
 use nydus_tests::scratch::mounts_below;
 
-use super::cache::{DATA, Images, content, eventually, expect, raw};
+use super::cache::{DATA, Images, content, expect, raw};
 
 const SLEEP: &[&str] = &["/bin/sh", "-c", "sleep 1000"];
 
@@ -33,20 +34,23 @@ fn on_erofs(node: &Node) -> Result<usize> {
 /// Starts containers until one is on EROFS: those that come during the checks are not.
 async fn start_on_erofs(node: &Node, cri: &Cri, name: &str, image: &str) -> Result<Container> {
     let before = on_erofs(node)?;
-    for attempt in 0..100 {
+    let mut attempt = 0;
+    let start = async || {
+        attempt += 1;
         let container = cri.start(&format!("{name}-{attempt}"), image, SLEEP).await?;
         if on_erofs(node)? > before {
-            return Ok(container);
+            return anyhow::Ok(Some(container));
         }
         cri.remove(container).await?;
-    }
-    anyhow::bail!("no container is on EROFS:\n{}", node.snapshotter.log())
+        Ok(None)
+    };
+    wait::until_async("a container on EROFS", start).await.with_context(|| node.snapshotter.log())
 }
 
 /// Reads `/own` past the page cache.
 async fn expect_content(cri: &Cri, container: &Container, name: &str) -> Result<()> {
     let script = "dd if=/own bs=65536 iflag=direct 2>/dev/null | sha256sum";
-    let read = cri.exec(container, &["/bin/sh", "-c", script], READY_TIMEOUT).await?;
+    let read = cri.exec(container, &["/bin/sh", "-c", script], wait::PATIENCE).await?;
     ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
     Ok(())
 }
@@ -67,11 +71,11 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     let _labelled = cri.start("lazy", &images.name("lazy"), SLEEP).await?;
     let _not_running = cri.create("idle", &images.name("idle"), SLEEP).await?;
     let web = cri.start("web", &images.name("web"), SLEEP).await?;
-    eventually("web is complete", || is_complete(&node, "web"))?;
+    wait::until("web is complete", || is_complete(&node, "web"))?;
     expect(&node, "ls", 0, &["COMPLETE", " yes\n", " no\n"])?;
 
     let _late = cri.start("late", &images.name("late"), SLEEP).await?;
-    eventually("late does not fit", || Ok(node.nydusd_log().contains("do not fit into the cache without eviction")))?;
+    wait::until("late does not fit", || node.nydusd_log().contains("do not fit into the cache without eviction"))?;
     for (name, expected) in [("lazy", false), ("idle", false), ("web", true), ("late", false)] {
         ensure!(is_complete(&node, name)? == expected, "{name}:\n{}", node.nydusd_log());
     }
@@ -95,7 +99,7 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
     let (cri, web) = (node.cri().await?, images.name("web"));
     cri.pull(&web).await?;
     let _first = cri.start("first", &web, SLEEP).await?;
-    eventually("web is complete", || Ok(node.nydusd_log().contains("image complete")))?;
+    wait::until("web is complete", || node.nydusd_log().contains("image complete"))?;
     let mut others = Vec::new();
     while others.len() < 2 || !node.snapshotter.log().contains("more than half of the cache") {
         ensure!(others.len() < 50 && on_erofs(&node)? == 0, "{}", node.snapshotter.log());
@@ -106,7 +110,7 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
     expect(&node, "prune --to 0", 0, &["freed"])?;
     cri.pull(&images.name("late")).await?;
     let _late = cri.start("late", &images.name("late"), SLEEP).await?;
-    eventually("late is complete", || is_complete(&node, "late"))?;
+    wait::until("late is complete", || is_complete(&node, "late"))?;
     ensure!(!is_complete(&node, "web")?, "it started over");
     Ok(())
 }
@@ -130,9 +134,9 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     std::fs::write(template, changed.to_string())?;
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
-    eventually("web is complete", || is_complete(&node, "web"))?;
+    wait::until("web is complete", || is_complete(&node, "web"))?;
     let probe = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
-    eventually("containerd has reconnected", || Ok(probe("prepare").is_ok()))?;
+    wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
     probe("rm")?;
     let second = start_on_erofs(&node, &cri, "second", &image).await?;
 
@@ -160,7 +164,7 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     let fifth = start_on_erofs(&node, &cri, "fifth", &image).await?;
     if std::env::var_os("SHOAL_ALL").is_some() {
         // The mount of the corrupt file lingers for a minute.
-        node.snapshotter.wait_until(READY_TIMEOUT, || mounts_below(&node.dir.join("snap/erofs")).len() < 2)?;
+        node.snapshotter.wait_until(|| mounts_below(&node.dir.join("snap/erofs")).len() < 2)?;
     }
     expect_content(&cri, &fifth, "web").await?;
 
@@ -168,8 +172,10 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
         cri.remove(container).await?;
     }
     cri.remove_image(&image).await?;
-    eventually("mounts and loop devices are gone", || {
+    wait::until("mounts and loop devices are gone", || {
         let devices = run(Command::new("losetup").args(["--list", "--output", "BACK-FILE"]))?;
-        Ok(mounts_below(&node.dir.join("snap/erofs")).is_empty() && !devices.contains(&*node.dir.to_string_lossy()))
+        anyhow::Ok(
+            mounts_below(&node.dir.join("snap/erofs")).is_empty() && !devices.contains(&*node.dir.to_string_lossy()),
+        )
     })
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, met, program, skip_optional};
 use nydus_tests::node::containerd::{Containerd, Options};
@@ -87,18 +88,12 @@ async fn converted_image_runs_lazily() -> Result<()> {
     let before = fixture.throttle.traffic();
     cri.pull(&fixture.image("nydus")).await?;
     // Startup prefetch is already running through the mirror, which counts its bytes slightly later than the proxy.
-    let begin = std::time::Instant::now();
-    let pulled = loop {
-        let streamed = node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?;
+    let pulled = wait::until_ok("the mirror's count", || {
+        let streamed = node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)?;
         let pulled = fixture.throttle.traffic() - before;
-        if pulled.bytes - streamed < 400_000 {
-            break pulled;
-        }
-        ensure!(
-            begin.elapsed() < nydus_tests::process::READY_TIMEOUT,
-            "a pull of metadata alone took {pulled:?}, less {streamed}"
-        );
-    };
+        ensure!(pulled.bytes - streamed < 400_000, "a pull of metadata alone took {pulled:?}, less {streamed}");
+        Ok(pulled)
+    })?;
 
     let ended = cri.run("check", &fixture.image("nydus"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
@@ -159,13 +154,15 @@ async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     let container = cri.start("reader", &fixture.image("nydus"), &shell(&script)).await?;
 
     node.mirror.crash()?;
+    // The length of the outage; any other must do as well.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    node.restart_mirror()?;
+    node.mirror.restart()?;
     node.snapshotter.crash()?;
+    // The length of the outage; any other must do as well.
     tokio::time::sleep(Duration::from_millis(500)).await;
     node.restart_snapshotter()?;
 
-    let ended = cri.wait(&container, Duration::from_secs(60)).await?;
+    let ended = cri.wait(&container, wait::PATIENCE).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("read\n"), "{ended:?}\n{}", node.nydusd_log());
     cri.remove(container).await?;
 
@@ -204,7 +201,7 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
     let traffic = fixture.throttle.traffic() - before;
     // containerd still pulls manifest, config and bootstrap layer from the registry; chunks come from the first node.
     ensure!(traffic.bytes < 500_000, "the second node took {traffic:?} from the registry");
-    let from_first = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
+    let from_first = second.mirror.metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
     ensure!(from_first as usize >= smoke::RANDOM_BYTES, "only {from_first} bytes came from the first node");
     Ok(())
 }

@@ -6,10 +6,11 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use axum::http::StatusCode;
+use nydus_test_support::wait;
 use nydus_tests::image::{self, estargz, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, nydusify, run};
+use nydus_tests::process::{Process, bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault};
 use nydus_tests::registry::static_content::{StaticRegistry, descriptor};
@@ -242,7 +243,7 @@ fn containerd(node: &mut Node) -> Result<()> {
     let (path, debug) = (node.dir.join("ctd/config.toml"), node.dir.join("ctd/debug.sock"));
     let text = fs::read_to_string(&path)?.replacen("runtime_name = \"runc\"", "runtime_name = \"absent\"", 1);
     fs::write(&path, format!("{text}[debug]\naddress = {debug:?}\n"))?;
-    node.containerd.process.stop(READY_TIMEOUT)?;
+    node.containerd.process.stop(wait::PATIENCE)?;
     node.containerd.restart()?;
     ensure_found(&doctor(node, None)?, "containerd", "CRI has not started", "restart containerd")?;
     // This socket is containerd's too, but has no gRPC.
@@ -349,7 +350,7 @@ async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
     // containerd starts with overlayfs, and its file changes afterwards.
     let (path, text) = (node.dir.join("ctd/config.toml"), fs::read_to_string(node.dir.join("ctd/config.toml"))?);
     fs::write(&path, text.replacen("\"nydus\"", "\"overlayfs\"", 1))?;
-    node.containerd.process.stop(READY_TIMEOUT)?;
+    node.containerd.process.stop(wait::PATIENCE)?;
     node.containerd.restart()?;
     node.cri().await?;
     fs::write(&path, text)?;

@@ -9,12 +9,13 @@ use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{Algorithm, BlobInfo, Bootstrap};
+use nydus_test_support::wait;
 use nydus_tests::image;
 use nydus_tests::image::tree::{self, Record};
 use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{READY_TIMEOUT, bin, run};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 
@@ -214,12 +215,12 @@ fn saved_chunk_table_serves_only_its_source() -> Result<()> {
     };
     let mut first = Mounted::localfs(&bootstrap, &blob_dir, &dir)?;
     ensure_matches(&first, &upstream, variant)?;
-    first.process.wait_until(READY_TIMEOUT, || saved().is_some())?;
-    first.process.stop(READY_TIMEOUT)?;
+    first.process.wait_until(|| saved().is_some())?;
+    first.process.stop(wait::PATIENCE)?;
     let read_from = |blobs: &Path| {
         let mut mounted = Mounted::localfs(&bootstrap, blobs, &dir)?;
         let outcome = ensure_matches(&mounted, &upstream, variant);
-        mounted.process.stop(READY_TIMEOUT)?;
+        mounted.process.stop(wait::PATIENCE)?;
         anyhow::Ok(outcome)
     };
 

@@ -1,14 +1,14 @@
 //! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
 
-use std::time::Instant;
-
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::image::rawtar::{dir, file, symlink};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
+use nydus_tests::node::containerd::container_output;
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
@@ -80,26 +80,25 @@ async fn compare(erofs: bool) -> Result<()> {
     }
 
     let output = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
-        // Retry, because `ctr` sometimes loses the output of a short-lived container.
-        for attempt in 0..5 {
-            let container = format!("{snapshotter}-{tag}-{erofs}-{}-{attempt}-{}", flags.len(), std::process::id());
-            let mut command = stack.ctr();
-            command.args(["run", "--rm", "--snapshotter", snapshotter]).args(flags);
-            command.args([&name(tag), &container, "/bin/sh", "-c", SCRIPT]);
-            let output = run(&mut command).with_context(|| stack.log())?;
-            if output.ends_with("over\n") {
-                return Ok(output);
-            }
-        }
-        bail!("the container printed nothing")
+        let container = format!("{snapshotter}-{tag}-{erofs}-{}-{}", flags.len(), std::process::id());
+        let image = name(tag);
+        let arguments =
+            [&["--snapshotter", snapshotter], flags, &[&image, &container, "/bin/sh", "-c", SCRIPT]].concat();
+        let output = container_output(stack.ctr(), &arguments).with_context(|| stack.log())?;
+        ensure!(output.ends_with("over\n"), "{output}");
+        Ok(output)
     };
     let expected = output("overlayfs", "oci", &[])?;
     ensure!(expected.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "ACLs have no effect:\n{expected}");
     let has_mount =
         |part: &str| mounts_below(&stack.dir.join("snap/erofs")).iter().any(|it| it.to_string_lossy().contains(part));
-    let begin = Instant::now();
-    while erofs && !has_mount("") {
-        ensure!(output("nydus", "nydus", &[])? == expected && begin.elapsed() < READY_TIMEOUT, "{}", stack.log());
+    if erofs {
+        // Only a new container asks for the mount.
+        wait::until("the EROFS mount", || {
+            ensure!(output("nydus", "nydus", &[])? == expected);
+            Ok(has_mount(""))
+        })
+        .with_context(|| stack.log())?;
     }
     // A user namespace must make no difference.
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];

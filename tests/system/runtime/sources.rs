@@ -15,7 +15,7 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, stack};
-use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault, USER};
 use nydus_tests::scratch::Scratch;
@@ -240,7 +240,7 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     let login = json!({"auths": {&second.host: {"auth": second.auth()}}});
     fs::write(fixture.scratch.path().join("docker/config.json"), login.to_string())?;
     container.read_from(&node, 1, &second)?;
-    ensure!(node.mirror_metric("nydus_p2p_source_bytes_total", "registry")? > 0, "the mirror was bypassed");
+    ensure!(node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)? > 0, "the mirror was bypassed");
     ensure!(first.foreign().is_empty() && second.foreign().is_empty(), "a secret went to the other registry");
     Ok(())
 }
@@ -286,8 +286,7 @@ async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
     image_service(&node).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
     let log = node.dir.join("snapshotter.log");
-    node.snapshotter
-        .wait_until(READY_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     reconfigure(&mut node)?;
     Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }
@@ -436,8 +435,7 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     fs::remove_file(&socket)?;
     std::os::unix::fs::symlink(&node.containerd.socket, &socket)?;
     let log = node.dir.join("snapshotter.log");
-    node.snapshotter
-        .wait_until(READY_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     first.fail(Some(Fault::Status(404)));
     container.read_from(&node, 1, &second)
 }

@@ -13,7 +13,7 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
@@ -86,7 +86,7 @@ impl Cache {
     fn expect_prefetch(&self, mounted: &mut Mounted, read: &str, expected: &[&str]) -> Result<()> {
         ensure!(!expected.iter().any(|path| self.has(path)), "one of {expected:?} was fetched before {read}");
         std::fs::File::open(mounted.path.join(read))?.read_exact_at(&mut [0], 0)?;
-        let waited = mounted.process.wait_until(READY_TIMEOUT, || expected.iter().all(|path| self.has(path)));
+        let waited = mounted.process.wait_until(|| expected.iter().all(|path| self.has(path)));
         waited.with_context(|| format!("waiting for {expected:?} after {read}"))
     }
 }
@@ -175,7 +175,7 @@ async fn headers_helpers_and_mapped_files_need_no_known_language() -> Result<()>
     cache.expect_prefetch(&mut mounted, headers[1], &headers[2..])?;
     let index = std::fs::File::open(mounted.path.join("index"))?;
     [13 << 20, 6 << 20].into_iter().try_for_each(|at| index.read_exact_at(&mut [0], at))?;
-    mounted.process.wait_until(READY_TIMEOUT, || cache.has("index"))?;
+    mounted.process.wait_until(|| cache.has("index"))?;
     ensure!(!unrelated.iter().chain(&["bin/unnamed"]).any(|path| cache.has(path)), "an unrelated file was fetched");
     Ok(())
 }
@@ -192,12 +192,12 @@ async fn profile_is_prefetched_first() -> Result<()> {
     run(fixture.nydusify("optimize", "nydus", "fast")?.arg("--prefetch-files").arg(list))?;
     let (mut mounted, cache) = fixture.mount("nydus", "first", json!({})).await?;
     cache.expect_prefetch(&mut mounted, "learned", &["learned"])?;
-    mounted.process.wait_until(READY_TIMEOUT, || has_profile(&cache.dir.join("profiles")))?;
+    mounted.process.wait_until(|| has_profile(&cache.dir.join("profiles")))?;
     std::fs::rename(cache.dir.join("profiles"), fixture.scratch.dir("next/cache")?.join("profiles"))?;
 
     let config = json!({"fs_prefetch": {"enable": true, "prefetch_all": true}});
     let (mut mounted, cache) = fixture.mount("fast", "next", config).await?;
-    mounted.process.wait_until(READY_TIMEOUT, || {
+    mounted.process.wait_until(|| {
         // In this order, a chunk that arrives during the check cannot appear to be out of order.
         let cached = latest_first.map(|path| cache.has(path));
         assert!(cached.is_sorted(), "of {latest_first:?} are cached: {cached:?}");

@@ -9,7 +9,7 @@ use nydus_tests::image::rawtar::file;
 use nydus_tests::needs::{CONTAINERD, met, program, skip_optional};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::nerdctl::Nerdctl;
-use nydus_tests::process::{Process, READY_TIMEOUT, nydusify, run};
+use nydus_tests::process::{Process, nydusify, run};
 use serde_json::{Value, json};
 
 use super::{Fixture, NEEDS, fails_with, logged};
@@ -80,9 +80,7 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
         .env("NYDUS_BUILDER", nydus_tests::process::bin("nydus-image")?)
         .env("NYDUS_WORKDIR", fixture.scratch.dir("tmp")?);
     let mut daemon = Process::start("buildkitd", daemon, &scratch.join("buildkitd.log"))?;
-    daemon.wait_until(READY_TIMEOUT, || {
-        run(Command::new("buildctl").args(["--addr", &address, "debug", "workers"])).is_ok()
-    })?;
+    daemon.wait_until(|| run(Command::new("buildctl").args(["--addr", &address, "debug", "workers"])).is_ok())?;
 
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &Options::plain(host))?;
     let nerdctl = Nerdctl::find(&containerd).map(|nerdctl| nerdctl.command("overlayfs", &[]));

@@ -1,13 +1,13 @@
 //! `nydusify check` and `nydusify mount`.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::wait;
 use nydus_tests::image::rawtar::{dir, file, hardlink, symlink};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::met;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin};
+use nydus_tests::process::{Process, bin};
 use nydus_tests::scratch::mounts_below;
 use serde_json::{Value, json};
 
@@ -38,9 +38,9 @@ async fn check_detects_mismatches() -> Result<()> {
     mount.args(["mount", "--target", &format!("{}/six:nydus", fixture.registry.host), "--mount-path"]).arg(&at);
     mount.arg("--work-dir").arg(fixture.scratch.path().join("mount"));
     let mut mounted = Process::start("nydusify", mount, &fixture.scratch.path().join("mount.log"))?;
-    mounted.wait_until(READY_TIMEOUT, || at.join("data/random").exists())?;
+    mounted.wait_until(|| at.join("data/random").exists())?;
     ensure!(std::fs::read(at.join("data/random"))? == smoke::random(), "the mounted file differs");
-    mounted.stop(Duration::from_secs(20))?;
+    mounted.stop(wait::PATIENCE)?;
     ensure!(
         mounts_below(&at).is_empty() && !fixture.scratch.path().join("mount").exists(),
         "the mount was not cleaned up"

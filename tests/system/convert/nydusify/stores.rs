@@ -2,15 +2,15 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_test_support::stores::bucket::Bucket;
+use nydus_test_support::wait;
 use nydus_tests::image::Layer;
 use nydus_tests::image::rawtar::{dir, file};
 use nydus_tests::needs::met;
-use nydus_tests::process::{Process, READY_TIMEOUT, bin, run};
+use nydus_tests::process::{Process, bin, run};
 use serde_json::{Value, json};
 
 use super::{Fixture, NEEDS, fails_with, logged};
@@ -82,11 +82,11 @@ async fn images_go_into_stores_and_back() -> Result<()> {
         mount.args(["mount", "--target", &sources]).args(&to).arg("--mount-path").arg(&at);
         mount.arg("--work-dir").arg(fixture.scratch.path().join("mount"));
         let mut mounted = Process::start("nydusify", mount, &fixture.scratch.path().join("mount.log"))?;
-        mounted.wait_until(READY_TIMEOUT, || at.join("d/b").exists())?;
+        mounted.wait_until(|| at.join("d/b").exists())?;
         ensure!(fs::read(at.join("d/b"))? == b"b", "{kind}: the mounted file differs");
         // A lost terminal is a stop like any other. Under nohup it would be none.
         kill(mounted.pid(), Signal::SIGHUP)?;
-        mounted.stop(Duration::from_secs(20))?;
+        mounted.stop(wait::PATIENCE)?;
         ensure!(!fixture.scratch.path().join("mount").exists(), "{kind}: the mount was not cleaned up");
     }
     Ok(())

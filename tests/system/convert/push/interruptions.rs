@@ -1,28 +1,19 @@
 //! Transfers that break midway: resumed, repeated, or given up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use axum::http::{Method, StatusCode};
+use nydus_test_support::wait;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
-use nydus_tests::process::READY_TIMEOUT;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::resumable::ResumableRegistry;
 use nydus_tests::registry::scripted::{Action, ScriptedRegistry};
 use nydus_tests::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingProxy};
 
 use super::{Counter, Fixture, NEEDS, run_to_end, stderr, step};
-
-async fn until(what: &str, done: impl Fn() -> bool) -> Result<()> {
-    let started = Instant::now();
-    while !done() {
-        ensure!(started.elapsed() < READY_TIMEOUT, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    Ok(())
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn push_survives_registry_restart() -> Result<()> {
@@ -37,9 +28,10 @@ async fn push_survives_registry_restart() -> Result<()> {
         let mut command = fixture.convert(&fixture.registry.host, &throttle.host)?;
         async move { run_to_end(&mut command).await }
     });
-    until("the upload to stall", || throttle.is_stalled()).await?;
+    wait::until_async("the upload to stall", async || throttle.is_stalled()).await?;
     other.process.crash()?;
     throttle.limit_uploads(u64::MAX);
+    // The length of the outage: it covers the first retry.
     tokio::time::sleep(Duration::from_secs(1)).await;
     other.restart()?;
     let output = converting.await??;
@@ -64,7 +56,8 @@ async fn broken_upload_resumes() -> Result<()> {
         async move { run_to_end(&mut command).await }
     });
     for (minimum, next_limit) in [(5_800_000, 10_000_000), (9_500_000, u64::MAX)] {
-        until("the upload to stall", || throttle.is_stalled() && resumable.received() >= minimum).await?;
+        wait::until_async("the upload to stall", async || throttle.is_stalled() && resumable.received() >= minimum)
+            .await?;
         throttle.cut(Disconnect::Reset)?;
         throttle.limit_uploads(next_limit);
     }

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use axum::http::StatusCode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
@@ -162,9 +163,8 @@ impl Fixture {
 async fn killed_after(moment: Duration, mut command: Command) -> Result<ExitStatus> {
     let mut child = command.stderr(Stdio::null()).spawn()?;
     let started = Instant::now();
-    while started.elapsed() < moment && child.try_wait()?.is_none() {
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    let is_due = || anyhow::Ok(started.elapsed() >= moment || child.try_wait()?.is_some());
+    tokio::task::block_in_place(|| wait::promptly("the moment of the kill", is_due))?;
     child.kill().context("killing nydusify")?;
     Ok(child.wait()?)
 }

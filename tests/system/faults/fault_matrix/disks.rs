@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::wait;
 use nydus_tests::disk::Disk;
 use nydus_tests::node::{Setup, cache};
 use nydus_tests::process::{Process, run};
@@ -212,12 +213,9 @@ impl FaultyNode {
 
     /// Stops all users of the snapshotter's disk, remounts it and restarts them.
     async fn reboot(&mut self, name: &str) -> Result<()> {
-        let begin = Instant::now();
         // Removing a task fails if it exits at the same moment.
-        while let Err(error) = self.probe.node.containerd.remove_containers() {
-            ensure!(begin.elapsed() < Duration::from_secs(20), "{error:#}");
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
+        wait::until_ok_async("the removal of all containers", async || self.probe.node.containerd.remove_containers())
+            .await?;
         self.probe.node.snapshotter.crash()?;
         self.kill_nydusd()?;
         for point in nydus_tests::scratch::mounts_below(&self.probe.node.dir.join("snap")) {
@@ -238,17 +236,14 @@ impl FaultyNode {
         Ok(())
     }
 
-    /// Starts a container, with retries.
+    /// Starts containers as kubelet does, until the node has recovered from a fault.
     async fn new_container(&mut self, name: &str) -> Result<()> {
-        let mut last = Ok(());
-        for number in 0..40 {
-            last = self.probe.start_container(&format!("{name}-{number}")).await;
-            if last.is_ok() {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        last
+        let mut number = 0;
+        let start = async || {
+            number += 1;
+            self.probe.start_container(&format!("{name}-{number}")).await
+        };
+        wait::until_ok_async("the recovery", start).await
     }
 }
 
@@ -266,20 +261,14 @@ impl FailingSyscall {
         strace.args(["-f", "-p", &program.to_string(), "-e", &format!("trace={call}")]);
         strace.args(["-e", &format!("inject={call}:error=EIO")]);
         let mut strace = Process::start("strace", strace, &log)?;
-        strace.wait_until(Duration::from_secs(10), || {
-            std::fs::read_to_string(&log).is_ok_and(|text| text.contains("attached"))
-        })?;
+        strace.wait_until(|| std::fs::read_to_string(&log).is_ok_and(|text| text.contains("attached")))?;
         Ok(Self { strace, call, log })
     }
 
     /// Waits until a call has failed.
     async fn wait_for_hit(&self) -> Result<()> {
-        let begin = Instant::now();
-        while !std::fs::read_to_string(&self.log).is_ok_and(|text| text.contains("INJECTED")) {
-            ensure!(begin.elapsed() < Duration::from_secs(10), "{} was never called", self.call);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
+        let is_hit = async || std::fs::read_to_string(&self.log).is_ok_and(|text| text.contains("INJECTED"));
+        wait::until_async(self.call, is_hit).await
     }
 
     /// Detaches strace; its exit status does not matter.

@@ -17,7 +17,7 @@ pub(crate) async fn mirror(fixture: &Fixture, probe: &mut Probe) -> Result<()> {
         probe.recovers(held).await?;
         // A restarted mirror keeps its blobs, but has no fresh authorizations.
         probe.node.mirror.crash()?;
-        probe.node.restart_mirror()?;
+        probe.node.mirror.restart()?;
         probe.mark_log();
         let injector = fixture.proxy.registry_faults();
         let before = injector.mirror_hits();

@@ -83,7 +83,7 @@ impl PlainServer {
 }
 
 fn without_mirror(probes: &mut [Probe]) -> Result<()> {
-    probes.iter_mut().try_for_each(|probe| Ok(probe.node.mirror.crash()?))
+    probes.iter_mut().try_for_each(|probe| probe.node.mirror.crash())
 }
 
 /// How often a read may still succeed through a request or connection from before the fault.
@@ -158,7 +158,7 @@ impl NamedRegistry<'_> {
         without_mirror(probes)?;
         resolve_to(&[])?;
         self.expect_failure("name unknown, without mirror", "DNS", probes, || resolve_to(&["127.0.0.1"])).await?;
-        probes.iter_mut().try_for_each(|probe| probe.node.restart_mirror())?;
+        probes.iter_mut().try_for_each(|probe| probe.node.mirror.restart())?;
 
         let elsewhere =
             ThrottlingProxy::open_at(&format!("127.0.0.3:{port}"), &format!("127.0.0.1:{port}"), LinkSpeed::default())?;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nydus_test_support::wait;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, cache};
 use nydus_tests::registry::fixture::Fixture;
@@ -97,10 +98,12 @@ impl Probe {
     /// Retries a cold read until it succeeds, for at most [`RECOVERY_LIMIT`].
     pub(crate) async fn recovers(&self, number: usize) -> Result<Duration> {
         let begin = Instant::now();
-        while let Read::Failed(error) = self.read_cold(number).await? {
+        let has_recovered = async || {
+            let Read::Failed(error) = self.read_cold(number).await? else { return Ok(true) };
             ensure!(begin.elapsed() < RECOVERY_LIMIT, "{}: file {number} did not recover: {error}", self.name);
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            Ok(false)
+        };
+        wait::until_async("the recovery", has_recovered).await?;
         Ok(begin.elapsed())
     }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use axum::http::StatusCode;
+use nydus_test_support::wait;
 use nydus_tests::registry::auth_proxy::AuthProxy;
 use nydus_tests::registry::auth_quirk::{AuthQuirk, H2Fault};
 use nydus_tests::registry::fault_injector::ResponseFault;
@@ -218,9 +219,10 @@ async fn inject_and_read(
     let reads = futures::future::join_all(probes.iter().zip(files).map(|(probe, file)| probe.read_cold(*file)));
     let ends = async {
         if matches!(expect, Waits) {
-            while fault.hits(proxy) == before && begin.elapsed() < Duration::from_secs(10) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            // A fault for mirrors may never be hit.
+            let is_over = async || fault.hits(proxy) != before || begin.elapsed() >= Duration::from_secs(10);
+            wait::until_async("a hit", is_over).await.expect("it has a limit of its own");
+            // The length of the fault.
             tokio::time::sleep(Duration::from_millis(300)).await;
             fault.end(proxy);
         }
