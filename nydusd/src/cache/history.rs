@@ -39,9 +39,16 @@ impl History {
     }
 
     pub(super) fn note_eviction(&self, blob: &BlobId, plain: &[Range<u64>]) {
+        self.evict_with(blob, || plain.to_vec());
+    }
+
+    /// Notes and returns the ranges that `evict` makes absent. A fetch of one of them cannot be noted in between.
+    pub(super) fn evict_with(&self, blob: &BlobId, evict: impl FnOnce() -> Vec<Range<u64>>) -> Vec<Range<u64>> {
         let mut all = self.ranges();
+        let plain = evict();
         let ranges = all.entry(blob.clone()).or_default();
-        *ranges = ranges::merge([ranges, plain].concat());
+        *ranges = ranges::merge([ranges, &plain[..]].concat());
+        plain
     }
 
     pub(super) fn note_fetch(&self, blob: &BlobId, plain: &Range<u64>) {

@@ -31,10 +31,11 @@ impl BlobCache {
         self.is_intact();
         let (freed, is_idle) = self.exclusively(|layouts| {
             let Some(file) = self.file().filter(|file| !file.is_exported()) else { return Ok((0, false)) };
-            let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
-            let evicted: Vec<_> = evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect();
             // Readers fetch them again from now on, while the map may take long to sync.
-            self.shared.history.note_eviction(&self.blob, &evicted);
+            let evicted = self.shared.history.evict_with(&self.blob, || {
+                let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
+                evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect()
+            });
             self.punch(&file, layouts, evicted, unlisted).map(|freed| (freed, layouts.is_empty()))
         })?;
         if is_idle {
