@@ -131,6 +131,12 @@ impl CacheDir {
         }
     }
 
+    /// Sets how long a writer waits for the evictor.
+    #[cfg(test)]
+    pub(crate) fn set_credit_timeout(&self, timeout: Duration) {
+        self.shared.room.set_timeout(timeout);
+    }
+
     /// Returns whether the quota allows any file.
     pub(crate) fn keeps_files(&self) -> bool {
         self.path().is_some() && self.limits().quota != Some(0)

@@ -41,6 +41,8 @@ struct State {
     is_stuck: bool,
     request: Option<Request>,
     is_closed: bool,
+    /// Replaces [`CREDIT_TIMEOUT`].
+    timeout: Option<Duration>,
 }
 
 /// Why the evictor is woken.
@@ -104,6 +106,11 @@ impl Room {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn set_timeout(&self, timeout: Duration) {
+        self.state().timeout = Some(timeout);
+    }
+
     /// Returns `None` if there is no room. May block.
     pub(super) fn reserve(&self, bytes: u64) -> Option<Reservation<'_>> {
         let (mut state, began) = (self.state(), Instant::now());
@@ -113,7 +120,7 @@ impl Room {
                 return None;
             }
             self.request(&mut state, Request { write: bytes, no_space: false });
-            let left = CREDIT_TIMEOUT.saturating_sub(began.elapsed());
+            let left = state.timeout.unwrap_or(CREDIT_TIMEOUT).saturating_sub(began.elapsed());
             state.is_stuck |= left.is_zero();
             if state.is_stuck || state.is_closed {
                 return None;

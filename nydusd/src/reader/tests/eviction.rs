@@ -53,6 +53,8 @@ impl Fixture {
     }
 
     pub(super) fn limit(&self, limits: Limits, mounts: &Mounts) {
+        // An eviction syncs the chunk map, which takes seconds on a busy disk. Writers would leave their chunks uncached.
+        self.dir().set_credit_timeout(wait::PATIENCE);
         self.dir().set_limits(limits);
         self.dir().enforce_limits(mounts.clone()).unwrap();
     }
@@ -112,8 +114,8 @@ fn working_set_above_quota_is_refetched() {
         sample.check(&blob, chunk.plain.clone());
         assert!(allocated(dir.path()) <= 20 * CHUNK + 2 * 4096);
     }
-    assert!(blob.is_ready(sample.chunks[39].plain.clone()), "new chunks are cached");
     let history = fixture.dir().history();
+    assert_eq!(history.uncached.get(), 0, "new chunks are cached");
     assert_eq!(history.refetched.get(), (fixture.requests() as u64 - 40) * CHUNK);
     assert!(history.refetched.get() >= 40 * CHUNK && history.evicted.get() >= history.refetched.get());
     let map = dir.path().join(&blob.file_names()[1]).metadata().unwrap().len();
