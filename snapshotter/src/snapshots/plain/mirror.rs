@@ -14,8 +14,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
 
-/// For the indexes of all layers, while a pull waits. The mirror answers a little earlier with what it has found.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+/// Against a mirror that hangs while a pull waits. The mirror itself limits how long it asks its peers.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a call that reads a whole blob, or asks the registry.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bytes of an index in one call.
