@@ -28,8 +28,8 @@ use crate::upstream::{Anonymous, Call};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
-/// For a newer record of a tag than this node's own answer.
-const RECORD_TIMEOUT: Duration = Duration::from_millis(200);
+/// For a newer record of a tag than this node's own answer: as long as a peer has to answer. After it the caller gets the older image.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A caller's request for a tag.
 struct TagRequest<'r> {
