@@ -67,6 +67,8 @@ pub struct Setup {
     pub metrics: Option<String>,
     /// Log level of the snapshotter and nydusd.
     pub log_level: &'static str,
+    /// Whether layers are indexed at idle priority, as in production. On a busy machine that takes any time.
+    pub idle_indexing: bool,
     /// Binaries that replace those of this workspace.
     pub alternative: Option<Alternative>,
 }
@@ -105,6 +107,7 @@ impl Setup {
             experimental: Vec::new(),
             metrics: None,
             log_level: "debug",
+            idle_indexing: true,
             alternative: None,
         }
     }
@@ -208,6 +211,8 @@ impl Node {
         let image_service = setup
             .image_service
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
+        let eager = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/eager-nydus-image.sh");
+        let builder = if setup.idle_indexing { String::new() } else { format!("nydusimage_path = {eager:?}\n") };
         let mut sections = image_service.unwrap_or_default();
         sections.extend(setup.shares_content.then(|| format!("[mirror]\ndata_dir = {:?}\n", dir.join("p2p"))));
         sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
@@ -217,7 +222,7 @@ impl Node {
             &snapshotter_config,
             format!(
                 "version = 1\nroot = \"{0}/snap\"\naddress = \"{0}/snap.sock\"\ndaemon_mode = \"{3}\"\n\n[daemon]\n\
-                 nydusd_config = \"{0}/nydusd-config.json\"\nnydusd_path = \"{1}\"\n\n[log]\nlevel = \"{4}\"\nlog_to_stdout = true\n{2}",
+                 nydusd_config = \"{0}/nydusd-config.json\"\nnydusd_path = \"{1}\"\n{builder}\n[log]\nlevel = \"{4}\"\nlog_to_stdout = true\n{2}",
                 dir.display(),
                 nydusd.display(),
                 sections,
@@ -377,6 +382,8 @@ fn start_snapshotter(
 ) -> Result<Process> {
     let mut command = Command::new(program);
     command.arg("--config").arg(config).envs(environment.iter().cloned());
+    // For eager-nydus-image.sh.
+    command.env("SHOAL_NYDUS_IMAGE", program.with_file_name("nydus-image"));
     if let Some(docker_config) = docker_config {
         command.env("DOCKER_CONFIG", docker_config);
     }

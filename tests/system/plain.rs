@@ -50,7 +50,12 @@ impl Site {
 
     /// Returns the setup of a node with these keys of `[experimental]`.
     fn setup(&self, keys: &[&'static str]) -> Setup {
-        Setup { shares_content: true, experimental: keys.to_vec(), ..Setup::new(&self.link.host, "") }
+        Setup {
+            shares_content: true,
+            idle_indexing: false,
+            experimental: keys.to_vec(),
+            ..Setup::new(&self.link.host, "")
+        }
     }
 
     fn join(&mut self, setup: &Setup) -> Result<Node> {
@@ -108,9 +113,7 @@ fn await_log(node: &Node, text: &str, count: usize) -> Result<()> {
 #[track_caller]
 fn until(node: &Node, reached: impl FnMut() -> Result<bool>) -> Result<()> {
     let what = format!("the condition at {}", std::panic::Location::caller());
-    // Indexes are built at idle priority, beside other tests.
-    wait::within(3 * wait::PATIENCE, &what, reached)
-        .with_context(|| format!("{}\n{}", node.snapshotter.log(), node.mirror.log()))
+    wait::until(&what, reached).with_context(|| format!("{}\n{}", node.snapshotter.log(), node.mirror.log()))
 }
 
 /// Calls the mirror's control socket.
