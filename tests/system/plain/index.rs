@@ -26,19 +26,9 @@ fn await_claims(node: &Node, layers: &[Layer]) -> Result<Vec<Value>> {
     Ok(claims)
 }
 
-/// Pulls until the image's top layer is skipped. On a busy machine the lookup may be late, and the image is then unpacked.
+/// Pulls an image, and checks that its top layer is skipped.
 async fn pull_lazily(node: &Node, image: &str, top: &Layer) -> Result<()> {
-    let cri = node.cri().await?;
-    for _ in 0..5 {
-        cri.pull_as(image, USER, PASSWORD).await?;
-        if !has(node, top)?
-            || !["timed out", "have not arrived", "within 3"].iter().any(|late| node.snapshotter.log().contains(late))
-        {
-            break;
-        }
-        cri.remove_image(image).await?;
-        until(node, || Ok(!has(node, top)?))?;
-    }
+    node.cri().await?.pull_as(image, USER, PASSWORD).await?;
     ensure!(!has(node, top)?, "{image} was downloaded:\n{}\n{}", node.snapshotter.log(), node.mirror.log());
     Ok(())
 }
@@ -59,8 +49,14 @@ async fn second_node_is_lazy_and_proves_index() -> Result<()> {
     ensure!(has(&first, &layers[0])? && !first.snapshotter.log().contains(LAZY));
     await_claims(&second, &layers)?;
 
+    // The mirror is not empty: it is the home of some of the pieces that the first node has pulled.
+    let before = second.mirror.metrics()?;
     pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
     ensure!(!has(&second, &layers[0])?);
+    for name in ["nydus_p2p_served_bytes_total", "nydus_p2p_disk_usage_bytes"] {
+        let added = second.mirror.metric(name)? - before.count(name);
+        ensure!(added < MIB, "the pull has added {added} to {name}; its indexes are a third of a MiB");
+    }
     second.snapshotter.crash()?;
     second.restart_snapshotter()?;
     until(&second, || Ok(output(&second, &image, "true").is_ok()))?;

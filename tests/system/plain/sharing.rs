@@ -108,11 +108,7 @@ async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
     await_log(&second, "layer indexed for the cluster", 1)?;
 
     site.link.block();
-    let cri = first.cri().await?;
-    // A busy node may not hear of the record in time.
-    for _ in 0..5 {
-        cri.pull(&image).await.with_context(|| first.mirror.log())?;
-    }
+    first.cri().await?.pull(&image).await.with_context(|| first.mirror.log())?;
     ensure!(has(&first, &new)?, "{}\n{}", first.snapshotter.log(), first.mirror.log());
     Ok(())
 }
