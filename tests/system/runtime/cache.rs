@@ -75,6 +75,23 @@ impl Images {
         ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
         Ok(container)
     }
+
+    /// The same, and waits until neither cache has anything left to write: a chunk is written after its reader has it.
+    async fn start_cached(&self, node: &Node, cri: &Cri, name: &str) -> Result<Container> {
+        let container = self.start(cri, name).await?;
+        let listed = raw(node, "ls")?;
+        let is_cached = async || {
+            // A chunk for which the evictor has not made room within two seconds is written at its next read.
+            if uncached_bytes(node)? > 0 {
+                let script = "dd if=/own of=/dev/null bs=65536 iflag=direct";
+                cri.exec(&container, &["/bin/sh", "-c", script], wait::PATIENCE).await?;
+            }
+            anyhow::Ok(own_file(node, &listed, name)?.1 >= DATA)
+        };
+        wait::until_async(&format!("all of {name} in the cache"), is_cached).await?;
+        node.wait_for_backfill()?;
+        Ok(container)
+    }
 }
 
 /// Runs `nydusctl cache`, and returns its exit status and all output.
@@ -131,16 +148,16 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
         let node = Node::start(&images.scratch.dir(if dedicated { "d" } else { "s" })?, &setup)?;
         let cri = node.cri().await?;
         // By age alone, `busy` would go first.
-        let _busy = images.start(&cri, "busy").await?;
-        let idle = images.start(&cri, "idle").await?;
+        let _busy = images.start_cached(&node, &cri, "busy").await?;
+        let idle = images.start_cached(&node, &cri, "idle").await?;
         remove(&node, &cri, idle).await?;
         let before = raw(&node, "ls")?;
         ensure!(field(&before, "idle", "nydusd") >= DATA, "{before}");
-        let _new = images.start(&cri, "new").await?;
+        let _new = images.start_cached(&node, &cri, "new").await?;
 
-        // A chunk is written after its reader has it.
         let listed = raw(&node, "ls")?;
         let own = |name| -> Result<u64> { Ok(own_file(&node, &listed, name)?.1) };
+
         wait::until("an image is evicted", || anyhow::Ok(own("idle").unwrap_or(0) < DATA || own("busy")? < DATA))?;
         wait::until("the quota holds", || anyhow::Ok(raw(&node, "ls")?["total"]["nydusd"].as_u64() <= Some(quota)))?;
         expect(&node, "ls", 0, &[])?;
@@ -150,20 +167,32 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
         expect(&node, "prune --unused", 0, &[])?;
         ensure!(own("busy")? >= DATA && own("idle").unwrap_or(0) == 0, "dedicated: {dedicated}");
         expect(&node, "prune --to 1MiB", 0, &[])?;
-        ensure!(own("busy").unwrap_or(0) <= MIB, "dedicated: {dedicated}");
+        let total = &raw(&node, "ls")?["total"];
+        for cache in ["nydusd", "mirror"] {
+            ensure!(total[cache].as_u64().is_some_and(|bytes| bytes <= MIB), "dedicated: {dedicated}, {total}");
+        }
     }
     Ok(())
 }
 
-/// Returns nydusd's file of the blob that only this image has, and its allocated bytes.
+/// Returns the bytes that the node's daemons have fetched and not written.
+fn uncached_bytes(node: &Node) -> Result<u64> {
+    let reports = node.nydusd("/api/v1/cache")?;
+    reports.iter().map(|report| report["directories"][0]["uncached_bytes"].as_u64().context("no count")).sum()
+}
+
+/// Returns nydusd's file of the largest blob that only this image has, and its allocated bytes.
 fn own_file(node: &Node, listed: &Value, name: &str) -> Result<(PathBuf, u64)> {
     let images = listed["images"].as_array().context("no images")?;
     let (own, others): (Vec<_>, Vec<_>) =
         images.iter().partition(|image| image["names"].to_string().contains(&format!("/team/{name}")));
     let blobs = own.iter().flat_map(|image| image["blobs"].as_array()).flatten().filter_map(Value::as_str);
     let blobs = blobs.filter(|blob| others.iter().all(|image| !image["blobs"].to_string().contains(blob)));
-    let mut files = blobs.map(|blob| node.dir.join(format!("cache/{blob}.blob.data")));
-    let file = files.find(|file| file.exists()).context("it has no cache file")?;
+    let files = blobs.map(|blob| node.dir.join(format!("cache/{blob}.blob.data")));
+    let file = files
+        .filter(|file| file.exists())
+        .max_by_key(|file| file.metadata().map_or(0, |it| it.len()))
+        .context("it has no cache file")?;
     let allocated = std::os::unix::fs::MetadataExt::blocks(&file.metadata()?) * 512;
     Ok((file, allocated))
 }
