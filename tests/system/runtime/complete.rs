@@ -153,11 +153,14 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
 
     let largest =
         data_files(&node.dir.join("cache")).into_iter().max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
+    // With a source, nydusd might have repaired the file before the next container asks.
+    let sources = [node.mirror.pid(), images.registry.process.pid()];
+    sources.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
     std::fs::File::options().write(true).open(largest.context("no cache file")?)?.write_all_at(b"corrupt", 5)?;
-    let fourth = cri.start("fourth", &image, SLEEP).await?;
-    // On a busy machine nydusd has fetched the file again by then, and mounts the image anew.
-    let is_mounted_anew = mounts_below(&node.dir.join("snap/erofs")).len() > 1;
-    ensure!(on_erofs(&node)? == 2 || is_mounted_anew, "a new container got the corrupt file");
+    let fourth = cri.start("fourth", &image, SLEEP).await;
+    sources.iter().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
+    let fourth = fourth?;
+    ensure!(on_erofs(&node)? == 2, "a new container got the corrupt file");
     for container in [&fourth, &first] {
         expect_content(&cri, container, "web").await?;
     }
