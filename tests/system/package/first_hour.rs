@@ -74,6 +74,9 @@ async fn messages_match_snapshot() -> Result<()> {
     edit_registry("/^auth/d")?;
 
     seen.section("disk full");
+    // With chunks to evict, nydusd may make room before a write fails.
+    node.sh("nydusctl cache prune --to 0")?;
+
     node.sh(&format!("! cat /dev/zero > {ROOT}/cache/filler"))?;
     third.read_cold().await?;
     seen.logged(NYDUSD, "No space left")?;
@@ -90,10 +93,9 @@ async fn messages_match_snapshot() -> Result<()> {
     peer.sh(p2p.block("Remove a node", 0)?)?;
     await_cluster(&testbed.nodes[..1])?;
     node.until(&format!("{MIRROR} | grep 'peer left'"))?;
-    seen.printed(
-        &node.sh(&format!("systemctl stop nydus-p2p; journalctl --sync; {MIRROR} | sed '1,/SIGTERM/d' | grep INFO"))?,
-    )?;
-
+    node.sh("systemctl stop nydus-p2p; journalctl --sync")?;
+    // A blob of the earlier sections may finish in the background.
+    seen.printed(&node.sh(&format!("{MIRROR} | sed '1,/SIGTERM/d; /blob finished/d' | grep INFO"))?)?;
     insta::assert_snapshot!("messages", seen.text);
     Ok(())
 }
