@@ -32,7 +32,7 @@ fn pinned_data_stays_until_unpinned() -> Result<()> {
     ensure_tree(&node.dir.join("kept"), &files)?;
     site.set(None);
 
-    node.until(|node| node.run(&["cache", "rm", "f2"]).is_ok())?;
+    node.run(&["cache", "rm", "f2"])?;
     ensure!(cached(&node, "/f2")? == 0);
     node.run(&["cache", "unpin", "hf://o/kept"])?;
     node.refuses(&["cache", "unpin", "kept"], "is not pinned")?;
