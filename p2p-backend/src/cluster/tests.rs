@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use nydus_test_support::wait;
 use tempfile::TempDir;
 
 use super::peer::Peer;
@@ -72,9 +73,7 @@ impl Node {
     }
 
     async fn until(&self, what: impl Fn(&Table) -> bool) {
-        let mut watch = self.watch();
-        let waiting = watch.wait_for(|table| what(table));
-        tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("in time").unwrap();
+        wait::until_async("a change of the members", async || what(&self.table())).await.unwrap();
     }
 }
 
@@ -126,22 +125,14 @@ async fn gossip_reaches_only_members() {
         node.until(ready(3)).await;
     }
     let received = |handler: &Echo| handler.received.lock().unwrap().clone();
-    let begin = Instant::now();
-    // Messages published before the mesh forms are lost, so retry.
+    // Gossip is lost until the mesh has formed, and only its arrival shows that. Nodes repeat their summaries too.
     let mut number = 0;
-    while !(handlers[..2]
-        .iter()
-        .all(|handler| received(handler).iter().any(|(from, _)| *from == third.identity.peer())))
-    {
-        assert!(
-            begin.elapsed() < Duration::from_secs(30),
-            "{:?}",
-            handlers.each_ref().map(|handler| received(handler))
-        );
+    let has_arrived = async || {
         number += 1;
         third.gossip(Audience::Near, format!("news {number}").into());
-        tokio::time::sleep(Duration::from_millis(1100)).await;
-    }
+        handlers[..2].iter().all(|handler| received(handler).iter().any(|(from, _)| *from == third.identity.peer()))
+    };
+    wait::until_async("the gossip mesh", has_arrived).await.unwrap();
     assert!(received(&handlers[0]).iter().all(|(_, text)| text.starts_with(b"news ")));
     assert!(received(&handlers[3]).is_empty());
     drop(outsider);
@@ -180,7 +171,8 @@ async fn wrong_key_and_cloned_identity_cannot_join() {
     std::fs::copy(fixture.dir.path().join("identity"), copy.dir.path().join("identity")).unwrap();
     let copied = copy.start().await;
     outsider.until(ready(1)).await;
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    outsider.reports("cluster key mismatch").await;
+    copied.reports("a data directory was copied").await;
     assert_eq!(first.table().len(), 1);
     assert_eq!(outsider.table().len(), 1, "it begins a cluster of its own");
     assert_eq!(copied.own().standing, Standing::Joining, "a copy is never ready");
@@ -194,7 +186,7 @@ async fn unreachable_node_is_never_ready() {
     // A closed port.
     fixture.config.advertise = Some(SocketAddr::from(([127, 0, 0, 1], 1)));
     let hidden = fixture.start().await;
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    hidden.reports("a member cannot reach us").await;
     assert_eq!(hidden.own().standing, Standing::Joining);
 }
 
@@ -215,15 +207,7 @@ async fn restarted_node_rejoins_with_higher_boot() {
 impl Node {
     /// Waits for a problem with this text.
     async fn reports(&self, text: &str) {
-        eventually(|| self.problems().iter().any(|problem| problem.contains(text))).await;
-    }
-}
-
-async fn eventually(holds: impl Fn() -> bool) {
-    let begin = Instant::now();
-    while !holds() {
-        assert!(begin.elapsed() < Duration::from_secs(60), "not in time");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait::until_async(text, async || self.problems().iter().any(|problem| problem.contains(text))).await.unwrap();
     }
 }
 
@@ -289,7 +273,7 @@ async fn closed_gossip_port_is_reported_and_avoided() {
     first.until(|table| table.iter().any(|member| member.peer() == second.identity.peer() && member.gossip == 0)).await;
     assert_eq!(second.gossip_reach(), 1);
     let open = Fixture::new(7, &[&first]).start().await;
-    eventually(|| open.gossip_reach() == 3).await;
+    wait::until_async("the gossip mesh", async || open.gossip_reach() == 3).await.unwrap();
     assert_eq!(open.problems(), [""; 0]);
 }
 
@@ -308,5 +292,9 @@ async fn former_neighbours_are_disconnected() {
         nodes.push(Fixture::new(7, &[&nodes[0]]).start().await);
     }
     // At distances 1, 2, 4 and 8 in both directions, of which the last two coincide.
-    eventually(|| nodes.iter().all(|node| node.gossip_reach() == 16 && node.gossip.linked().len() == 7)).await;
+    wait::until_async("the gossip mesh", async || {
+        nodes.iter().all(|node| node.gossip_reach() == 16 && node.gossip.linked().len() == 7)
+    })
+    .await
+    .unwrap();
 }

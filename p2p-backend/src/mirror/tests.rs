@@ -5,7 +5,6 @@ mod auth;
 mod disk;
 mod layers;
 mod limits;
-mod origin;
 mod priority;
 mod quirks;
 mod ranges;
@@ -19,10 +18,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, Method};
+use nydus_test_support::metrics::Metrics as Scrape;
+use nydus_test_support::registry::{MockRegistry, Mode, digest};
+use nydus_test_support::wait;
 use tokio::task::JoinHandle;
 
 use super::*;
-use origin::{Mode, Origin};
 
 const MIB: usize = 1 << 20;
 
@@ -64,20 +65,20 @@ struct Node {
     client: reqwest::Client,
 }
 
-fn config(dir: &Path, origins: &[&Arc<Origin>], more: &str) -> Config {
+fn config(dir: &Path, origins: &[&MockRegistry], more: &str) -> Config {
     let mut text = format!(
         "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\ndata_dir = \"{}\"\n{more}\n",
         dir.display()
     );
     for origin in origins {
-        text += &format!("[[registry]]\nname = \"{0}\"\nurl = \"http://{0}\"\n", origin.name());
+        text += &format!("[[registry]]\nname = \"{0}\"\nurl = \"http://{0}\"\n", origin.host);
     }
     Config::parse(&text, Path::new("test")).unwrap().checked().unwrap()
 }
 
 impl Node {
-    async fn start(dir: &Path, origin: &Arc<Origin>, more: &str) -> Self {
-        Self::with(config(dir, &[origin], more), origin.name()).await
+    async fn start(dir: &Path, origin: &MockRegistry, more: &str) -> Self {
+        Self::with(config(dir, &[origin], more), origin.host.clone()).await
     }
 
     async fn with(config: Config, registry: String) -> Self {
@@ -85,17 +86,12 @@ impl Node {
     }
 
     async fn with_extra(config: Config, extra: ExtraConfig, registry: String) -> Self {
-        let mut tries = 0..500;
-        let mirror = loop {
-            match Mirror::open_with(config.clone(), extra.clone()).await {
-                Ok(mirror) => break mirror,
-                // The previous mirror may still hold the lock; a process would have exited.
-                Err(MirrorError::Store(StoreError::Taken { .. })) if tries.next().is_some() => {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                Err(error) => panic!("{error}"),
-            }
+        let open = async || match Mirror::open_with(config.clone(), extra.clone()).await {
+            // The previous mirror may still hold the lock; a process would have exited.
+            Err(MirrorError::Store(StoreError::Taken { .. })) => None,
+            opened => Some(opened.unwrap()),
         };
+        let mirror = wait::until_async("the lock of the data directory", open).await.unwrap();
         let [at, health, metrics] = mirror.addresses().map(Option::unwrap);
         let quit = CancellationToken::new();
         let running = tokio::spawn(mirror.run(quit.clone()));
@@ -141,19 +137,13 @@ impl Node {
     async fn metric(&self, name: &str) -> u64 {
         let text =
             self.client.get(format!("http://{}/metrics", self.metrics)).send().await.unwrap().text().await.unwrap();
-        let line = text.lines().find(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(' ')));
-        line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or(0)
+        Scrape::parse(&text).unwrap().count(name)
     }
 
     /// Waits until a metric has a value.
     async fn until(&self, name: &str, value: u64) {
-        for _ in 0..1000 {
-            if self.metric(name).await == value {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("{name} is {}, not {value}", self.metric(name).await);
+        let waited = wait::until_async(name, async || self.metric(name).await == value).await;
+        assert!(waited.is_ok(), "{name} is {}, not {value}", self.metric(name).await);
     }
 }
 
@@ -166,7 +156,7 @@ async fn send(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_callers_fetch_each_piece_once() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = Arc::new(random_bytes(11 * MIB + 77, 1));
     let path = origin.blob("a/b", &content);
     origin.set(Mode::Gated);
@@ -187,9 +177,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
             })
         })
         .collect();
-    while origin.bodies.load(std::sync::atomic::Ordering::SeqCst) == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until_async("a body at the gate", async || origin.open_bodies() > 0).await.unwrap();
     origin.open_gate();
     for caller in callers {
         caller.await.unwrap();
@@ -204,7 +192,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
         next = last + 1;
     }
     assert_eq!(next, content.len() as u64);
-    assert_eq!(origin.count(&Method::HEAD), 0, "the first request for bytes is the question about the right as well");
+    assert_eq!(origin.count("HEAD"), 0, "the first request for bytes is the question about the right as well");
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     assert!(node.metric("nydus_p2p_joins_total").await > 0);
 }
@@ -212,7 +200,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnecting_caller_does_not_affect_others() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(3 * MIB, 2);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
@@ -237,7 +225,7 @@ async fn disconnecting_caller_does_not_affect_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_pieces_are_not_fetched() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(64 * MIB, 3);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
@@ -247,9 +235,7 @@ async fn abandoned_pieces_are_not_fetched() {
     assert!(answer.chunk().await.unwrap().is_some());
     drop(answer);
     origin.open_gate();
-    while origin.bodies.load(std::sync::atomic::Ordering::SeqCst) > 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until_async("the end of the body", async || origin.open_bodies() == 0).await.unwrap();
     assert_eq!(origin.gets().len(), 1, "no further window is asked for");
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 8 * MIB as u64);
     // The next caller uses the fetched pieces.
@@ -260,7 +246,7 @@ async fn abandoned_pieces_are_not_fetched() {
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetch_option_fetches_whole_blob() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(20 * MIB + 5, 4);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "prefetch = true").await;
@@ -273,11 +259,11 @@ async fn prefetch_option_fetches_whole_blob() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ns_query_selects_registry() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("a", b"hello");
     let node = Node::start(dir.path(), &origin, "").await;
     let url = |ns: &str| format!("http://{}{path}?ns={ns}", node.at);
-    let answer = node.client.get(url(&origin.name())).send().await.unwrap();
+    let answer = node.client.get(url(&origin.host)).send().await.unwrap();
     assert_eq!(answer.text().await.unwrap(), "hello");
     let (status, _, body) = send(node.client.get(url("evil.example"))).await;
     let body = String::from_utf8(body).unwrap();
@@ -286,7 +272,7 @@ async fn ns_query_selects_registry() {
     assert_eq!(status, 400, "no registry named, no default");
     let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, "5"));
-    assert_eq!(headers["docker-content-digest"].to_str().unwrap(), origin::sha256(b"hello"));
+    assert_eq!(headers["docker-content-digest"].to_str().unwrap(), digest(b"hello"));
     let (status, ..) = send(node.request(Method::PUT, &path)).await;
     assert_eq!(status, 405);
 }
@@ -294,7 +280,7 @@ async fn ns_query_selects_registry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn health_ignores_registry_outage() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     origin.set(Mode::Status(500));
     let node = Node::start(dir.path(), &origin, "").await;
     let healthy =
@@ -308,7 +294,7 @@ async fn health_ignores_registry_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn manifests_are_cached_and_tags_revalidated() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let by_digest = origin.manifest("a/b", "v1", "{\"one\":1}");
     let node = Node::start(dir.path(), &origin, "").await;
     for _ in 0..2 {
@@ -316,7 +302,7 @@ async fn manifests_are_cached_and_tags_revalidated() {
         assert_eq!((status, &body[..]), (200, &b"{\"one\":1}"[..]));
         assert_eq!(headers["content-type"], "application/vnd.oci.image.manifest.v1+json");
     }
-    assert_eq!(origin.seen().len(), 1, "the second came from memory");
+    assert_eq!(origin.requests().len(), 1, "the second came from memory");
     let tag = "/v2/a/b/manifests/v1";
     assert_eq!(node.whole(tag).await, b"{\"one\":1}");
     origin.manifest("a/b", "v1", "{\"two\":2}");
@@ -325,7 +311,7 @@ async fn manifests_are_cached_and_tags_revalidated() {
     assert_eq!(node.whole(tag).await, b"{\"two\":2}", "a registry that is down leaves its last answer");
     let (status, headers, body) = send(node.request(Method::HEAD, tag)).await;
     assert_eq!((status, body.len()), (200, 0));
-    assert_eq!(headers["docker-content-digest"].to_str().unwrap(), origin::sha256(b"{\"two\":2}"));
+    assert_eq!(headers["docker-content-digest"].to_str().unwrap(), digest(b"{\"two\":2}"));
     let (status, ..) = send(node.get(tag).header("Authorization", "Bearer x")).await;
     assert_eq!(status, 502, "but only to authorized callers");
     origin.set(Mode::Plain);
@@ -338,7 +324,7 @@ async fn manifests_are_cached_and_tags_revalidated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_finishes_responses() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 5);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
@@ -348,8 +334,8 @@ async fn shutdown_finishes_responses() {
     origin.open_gate();
     assert!(answer.bytes().await.unwrap() == content);
     node.stop().await;
-    let origin_bytes = origin.sent.load(std::sync::atomic::Ordering::SeqCst);
+    let origin_bytes = origin.sent();
     let node = Node::start(dir.path(), &origin, "").await;
     assert!(node.whole(&path).await == content);
-    assert_eq!(origin.sent.load(std::sync::atomic::Ordering::SeqCst), origin_bytes, "all of it was kept");
+    assert_eq!(origin.sent(), origin_bytes, "all of it was kept");
 }

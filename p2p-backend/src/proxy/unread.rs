@@ -83,11 +83,8 @@ mod tests {
             stream.write_all(&[0; 1000]).unwrap();
             caller.read_exact(&mut [0]).unwrap();
             // Until they are acknowledged, bytes are in both queues.
-            let mut seen = (0..6000).map(|_| {
-                std::thread::sleep(std::time::Duration::from_millis(10));
-                unread(stream.local_addr().unwrap(), remote).unwrap()
-            });
-            assert!(seen.any(|unread| unread == 999), "{listen}");
+            let is_exact = || unread(stream.local_addr().unwrap(), remote).unwrap() == 999;
+            nydus_test_support::wait::until("999 unread bytes", is_exact).expect(listen);
         }
     }
 }

@@ -3,17 +3,16 @@
 //! Each test of a node reruns in a network namespace, where one server has both an address that counts as public and those of loopback.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 use nydus_backend::http::{Pools, Proxy};
 use nydus_backend::registry::{Client, ClientOptions};
+use nydus_test_support::authority::Authority;
 use nydus_test_support::needs;
+use nydus_test_support::registry::{MockRegistry, blob_path, digest};
 
-use crate::authority::Authority;
 use crate::child;
 use crate::node::{Node, ask};
-use crate::registry::{Registry, blob, random_bytes};
-use crate::server::{Reply, Server, digest, sample};
+use crate::server::{Reply, Server, random_bytes, sample};
 
 /// Reserved for documentation.
 const PUBLIC: &str = "203.0.113.7";
@@ -25,7 +24,7 @@ async fn isolated(name: &str) -> Option<Authority> {
 
 /// The same for a test of any module.
 pub(crate) async fn isolated_at(path: &str) -> Option<Authority> {
-    let authority = Authority::new()?;
+    let authority = Authority::temporary()?;
     if child::is_child() {
         resolve_to(PUBLIC);
         return Some(authority);
@@ -43,7 +42,7 @@ fn resolve_to(address: &str) {
 }
 
 fn entry(name: &str, authority: &Authority) -> String {
-    format!("[[registry]]\nname = {name:?}\nca_files = [{:?}]\n", authority.file("ca.pem"))
+    format!("[[registry]]\nname = {name:?}\nca_files = [{:?}]\n", authority.ca())
 }
 
 fn node(entries: &str, seeds: &[&Node]) -> Node {
@@ -55,10 +54,10 @@ async fn only_public_addresses_are_reached() {
     let Some(authority) = isolated("only_public_addresses_are_reached").await else { return };
     let server = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     for port in [443, 444] {
-        authority.wrap_at(&format!("0.0.0.0:{port}"), server.address).await;
+        authority.wrap_at(&format!("0.0.0.0:{port}"), server.address).await.unwrap();
     }
     let node = node(&(entry("*", &authority) + &entry("inner.test:444", &authority)), &[]);
-    let get = |registry: &str| node.get(&format!("{}?ns={registry}", blob("a", &sample(100))));
+    let get = |registry: &str| node.get(&format!("{}?ns={registry}", blob_path("a", &sample(100))));
     let is_refused =
         |(status, body): (u16, Vec<u8>)| status == 502 && String::from_utf8_lossy(&body).contains("UNSUPPORTED");
 
@@ -82,7 +81,7 @@ async fn redirects_and_token_services_follow_the_rule() {
         _ => Reply::ranged(seen, &sample(100)),
     })
     .await;
-    authority.wrap_at("0.0.0.0:444", "127.0.0.1:80".parse().unwrap()).await;
+    authority.wrap_at("0.0.0.0:444", "127.0.0.1:80".parse().unwrap()).await.unwrap();
     let places =
         ["https://inner.test:444", "https://127.0.0.1:444", "http://registry.test", "https://registry.test:444"];
     let registry = Server::start(move |seen| {
@@ -94,13 +93,13 @@ async fn redirects_and_token_services_follow_the_rule() {
         }
     })
     .await;
-    authority.wrap_at("0.0.0.0:443", registry.address).await;
+    authority.wrap_at("0.0.0.0:443", registry.address).await.unwrap();
     let mut node = node(&entry("*", &authority), &[]);
     node.configure("default_registry = \"unused.test\"", "");
 
     for (index, place) in places.iter().enumerate() {
         for (kind, path) in [("redirect", "/blob"), ("realm", "/token")] {
-            let (status, _) = node.get(&blob(&format!("registry.test/{kind}/{index}"), &sample(100)));
+            let (status, _) = node.get(&blob_path(&format!("registry.test/{kind}/{index}"), &sample(100)));
             assert_ne!(registry.count(&format!("/{kind}/{index}/")), 0);
             let is_allowed = index == places.len() - 1;
             assert_eq!((status == 200, target.count(path) > 0), (is_allowed, is_allowed), "{kind} {place}: {status}");
@@ -119,10 +118,11 @@ async fn proxy_is_not_asked() {
 }
 
 /// Starts a registry at `registry.test` and `inner.test`.
-async fn large_blob(authority: &Authority) -> (Registry, Arc<Vec<u8>>) {
+async fn large_blob(authority: &Authority) -> (MockRegistry, Arc<Vec<u8>>) {
     let content = random_bytes(40 << 20);
-    let registry = Registry::start(content.clone());
-    authority.wrap_at("0.0.0.0:443", registry.name.parse().unwrap()).await;
+    let registry = MockRegistry::start();
+    registry.answer_any_digest(&content);
+    authority.wrap_at("0.0.0.0:443", registry.address()).await.unwrap();
     (registry, content)
 }
 
@@ -139,9 +139,9 @@ async fn nodes_share_an_unlisted_registry() {
     let Some(authority) = isolated("nodes_share_an_unlisted_registry").await else { return };
     let (registry, content) = large_blob(&authority).await;
     for node in &pair(&entry("*", &authority), &entry("*", &authority)) {
-        assert!(node.get(&(blob("a", &content) + "?ns=registry.test")).1 == *content);
+        assert!(node.get(&(blob_path("a", &content) + "?ns=registry.test")).1 == *content);
     }
-    assert!(registry.sent.load(SeqCst) < 2 * content.len(), "both nodes read it");
+    assert!(registry.sent() < 2 * content.len(), "both nodes read it");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,10 +151,10 @@ async fn home_node_reads_only_what_it_may() {
     let (any, listed) = (entry("*", &authority), entry("inner.test", &authority));
     for (registry, reader, other) in [("registry.test", &*any, ""), ("inner.test", &listed, &any)] {
         let [reader, other] = pair(reader, other);
-        assert!(reader.get(&format!("{}?ns={registry}", blob("a", &content))).1 == *content, "{registry}");
+        assert!(reader.get(&format!("{}?ns={registry}", blob_path("a", &content))).1 == *content, "{registry}");
         // Home nodes follow from the digest, and the registry has this content under any.
         let was_asked = |number: u8| {
-            let path = format!("{}?ns={registry}", blob("a", &[number]));
+            let path = format!("{}?ns={registry}", blob_path("a", &[number]));
             assert_eq!(ask(&reader.listen, "GET", &path, "Range: bytes=1-20000000\r\n").unwrap().1.len(), 20_000_000);
             other.log().contains("this node keeps that origin in a scope")
         };

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use http::HeaderValue;
 use nydus_backend::Credential;
 use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::registry::digest;
 
-use crate::server::{Framing, Reply, Seen, Server, client, digest, long_timeouts, sample};
+use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample};
 
 fn user() -> Credential {
     Credential::Basic { user: "me".into(), password: "secret".into() }

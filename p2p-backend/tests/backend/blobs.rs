@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use nydus_backend::Credential;
 use nydus_backend::http::{HttpError, Timeouts};
 use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::registry::digest;
 
-use crate::server::{Framing, Reply, Seen, Server, client, digest, long_timeouts, sample, short_timeouts};
+use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample, short_timeouts};
 
 fn name() -> String {
     digest(b"blob")

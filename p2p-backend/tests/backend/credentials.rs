@@ -48,6 +48,7 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
         asked.fetch_add(1, SeqCst);
         let credential = basic(known.load(SeqCst));
         async move {
+            // Time is the subject: other readers are refused while a slow lookup runs.
             tokio::time::sleep(Duration::from_millis(50)).await;
             Ok(credential)
         }

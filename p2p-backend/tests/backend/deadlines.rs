@@ -1,14 +1,18 @@
-//! Deadlines of reads from silent, slow, busy or unreachable sources.
+//! Deadlines of reads from silent, slow, busy or unreachable sources. Time is the subject.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use nydus_backend::{Avoid, RouteOptions, SourceError, Urgency};
+use nydus_test_support::wait;
 use serde_json::{Value, json};
 
-use crate::reader::{blob, expected, good, options, read, read_in_time, route, with_deadline};
+use crate::reader::{blob, expected, good, options, read, route, with_deadline};
 use crate::server::{Framing, Reply, Server};
+
+/// A test sits it out, and a healthy source meets it on a busy machine.
+const SHORT_DEADLINE: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn short_outage_is_invisible() {
@@ -18,7 +22,7 @@ async fn short_outage_is_invisible() {
         let route = route.clone();
         async move { read(&route).await }
     });
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    wait::until_async("a refused connection", async || route.counters().snapshot().errors > 0).await.unwrap();
     let calls = AtomicUsize::new(0);
     let _server = Server::start_at(address, move |seen| match calls.fetch_add(1, SeqCst) {
         0 => Reply::new(503),
@@ -39,7 +43,7 @@ async fn read_ends_at_deadline_and_next_retries() {
             false => good(seen),
         })
         .await;
-        let route = route(&origin.host(), json!([]), with_deadline(900));
+        let route = route(&origin.host(), json!([]), RouteOptions { deadline: SHORT_DEADLINE, ..options() });
         let error = read(&route).await.unwrap_err();
         assert!(matches!(error, SourceError::Deadline { .. }), "{error}");
         let text = error.to_string();
@@ -47,7 +51,7 @@ async fn read_ends_at_deadline_and_next_retries() {
             assert!(text.contains(part), "{text}");
         }
         broken.store(false, SeqCst);
-        assert_eq!(read_in_time(&route).await, expected());
+        assert_eq!(read(&route).await.unwrap(), expected());
     }
 }
 
@@ -60,7 +64,7 @@ async fn long_outage_shortens_deadline_until_recovery() {
     for mirrors in [json!([]), json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}])] {
         let address = Server::unused_address().await;
         let outage = Duration::from_millis(300);
-        let options = RouteOptions { outage, outage_wait: Duration::from_millis(500), ..options() };
+        let options = RouteOptions { outage, outage_wait: SHORT_DEADLINE, ..options() };
         let route = route(&address.to_string(), mirrors, options);
         for _ in 0..2 {
             assert!(route.read(&blob(), 0..5, Urgency::Prefetch).await.is_err());
@@ -71,7 +75,7 @@ async fn long_outage_shortens_deadline_until_recovery() {
         assert!(after < Duration::from_secs(10), "the deadline is 20 s, and it waited {after:?}");
         let _server = Server::start_at(address, good).await;
         back.store(true, SeqCst);
-        assert_eq!(read_in_time(&route).await, expected());
+        assert_eq!(read(&route).await.unwrap(), expected());
         back.store(false, SeqCst);
     }
 }

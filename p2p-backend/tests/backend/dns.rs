@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use nydus_backend::http::{Reach, Timeouts};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::needs;
+use nydus_test_support::registry::digest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::child;
-use crate::server::{Reply, Server, digest, long_timeouts, sample};
+use crate::server::{Reply, Server, long_timeouts, sample};
 
 /// Returns whether this is the process whose `/etc/hosts` may be written; else runs the test `name` in one.
 async fn has_private_hosts(name: &str) -> bool {

@@ -1,18 +1,19 @@
 //! Tests against a real docker-registry.
 
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use nydus_backend::registry::{Client, ClientOptions, Mounted, RegistryError, Scheme};
 use nydus_backend::{Config, Credential, Route, RouteOptions, Urgency};
+use nydus_test_support::authority::Authority;
 use nydus_test_support::needs;
+use nydus_test_support::registry::digest;
+use nydus_test_support::wait;
 use serde_json::json;
 
-use crate::authority::Authority;
-use crate::server::{Reply, Seen, Server, digest, sample};
+use crate::server::{Reply, Seen, Server, sample, trusting};
 
 struct Registry {
     child: Child,
@@ -50,13 +51,8 @@ async fn start(tls: &str, more: &str) -> Option<Registry> {
 
 /// Waits until it responds, with any status.
 async fn up(client: &Client) {
-    for _ in 0..100 {
-        match client.ping().await {
-            Err(RegistryError::Http(_)) => tokio::time::sleep(Duration::from_millis(100)).await,
-            _ => return,
-        }
-    }
-    panic!("docker-registry did not come up");
+    let responds = async || !matches!(client.ping().await, Err(RegistryError::Http(_)));
+    wait::until_async("docker-registry", responds).await.unwrap();
 }
 
 #[tokio::test]
@@ -154,9 +150,11 @@ async fn token_service(authority: &Authority) -> Server {
 
 #[tokio::test]
 async fn tls_and_tokens_admit_only_authorized_users() {
-    let Some(authority) = Authority::new() else { return };
+    let Some(authority) = Authority::temporary() else { return };
+    // The same key signs the tokens, with RS256.
+    authority.reissue_with_rsa().unwrap();
     let service = token_service(&authority).await;
-    let realm = format!("https://{}/token", authority.wrap(service.address).await);
+    let realm = format!("https://{}/token", authority.wrap(service.address).await.unwrap());
     let file = |name: &str| authority.file(name).display().to_string();
     let tls = format!("  tls: {{certificate: {}, key: {}}}\n", file("server.pem"), file("server.key"));
     let auth = format!(
@@ -165,7 +163,7 @@ async fn tls_and_tokens_admit_only_authorized_users() {
     );
     let Some(registry) = start(&tls, &auth).await else { return };
     let credential = Credential::Basic { user: "me".into(), password: "secret".into() };
-    let options = |credential| ClientOptions { tls: authority.trusted(), credential, ..ClientOptions::default() };
+    let options = |credential| ClientOptions { tls: trusting(&authority), credential, ..ClientOptions::default() };
     let client = Client::new(&registry.host, options(credential)).unwrap();
     up(&client).await;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use libp2p::futures::StreamExt as _;
 use libp2p::swarm::SwarmEvent;
@@ -16,12 +16,14 @@ use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{Frame, HaveMap, PieceRequest, RequestMode, Urgency};
 use nydus_scheduler::wire::Message as _;
+use nydus_test_support::registry::{MockRegistry, blob_path};
+use nydus_test_support::wait;
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
-use crate::node::{Node, ask, cluster_with, until};
-use crate::registry::{Registry, blob, random_bytes};
+use crate::node::{Node, ask, cluster_with};
+use crate::server::random_bytes;
 
 /// A member that answers every piece request with wrong bytes, and attests them as the registry's.
 pub(crate) struct MaliciousPeer {
@@ -95,9 +97,9 @@ impl MaliciousPeer {
 async fn verifying_reader_exposes_false_attestation() {
     // With this many groups the liar is the home node of some.
     let content = random_bytes(41_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let node = Node::start(&registry.name, 7, &[]);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
@@ -130,8 +132,9 @@ async fn verifying_reader_exposes_false_attestation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_peer_size_is_detected() {
     let content = random_bytes(3_000_000);
-    let registry = Registry::start(content.clone());
-    let node = Node::start(&registry.name, 7, &[]);
+    let registry = MockRegistry::start();
+    registry.answer_any_digest(&content);
+    let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
@@ -147,26 +150,26 @@ async fn wrong_peer_size_is_detected() {
         attacker.size.store(size, Ordering::SeqCst);
         let before = attacker.size_claims.load(Ordering::SeqCst);
         let read = |name: &u8| {
-            registry.requests();
+            registry.take_requests();
             assert_eq!(read(*name, 0).0, 206);
             attacker.size_claims.load(Ordering::SeqCst) > before
         };
         names.find(read).unwrap()
     };
     next(3_000_000);
-    assert_eq!(registry.requests(), []);
+    assert_eq!(registry.take_requests(), []);
     let name = next(2_000_000);
-    assert_eq!(registry.requests(), []);
+    assert_eq!(registry.take_requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
-    until(node.dir.path(), || (read(name, 2_500_000) == (206, content[2_500_000..2_500_100].to_vec())).then_some(()));
+    assert_eq!(read(name, 2_500_000), (206, content[2_500_000..2_500_100].to_vec()));
     node.wait_for_log(&["WARN", "peer quarantined", "Size", &attacker.identity.peer().to_string()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proof_mode_serves_no_unproved_bytes() {
     let content = random_bytes(25_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let strict = "trust = \"proof\"";
     let nodes = cluster_with(&registry, 3, strict);
     // A blob that is read whole still leaves the registry once.
@@ -176,13 +179,13 @@ async fn proof_mode_serves_no_unproved_bytes() {
         }
     });
     // One group may have two homes while the members' lists are still being compared.
-    let (sent, group) = (registry.sent.load(Ordering::SeqCst), 4 * PIECE as usize);
+    let (sent, group) = (registry.sent(), 4 * PIECE as usize);
     assert!(sent <= content.len() * 105 / 100 + group, "the registry sent {sent} bytes of {}", content.len());
 
     let content = random_bytes(24_999_999);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let node = Node::start_with(&registry.name, 9, &[], strict);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start_with(&registry.host, 9, &[], strict);
     node.wait_for_members(1);
     let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
@@ -199,23 +202,22 @@ async fn proof_mode_serves_no_unproved_bytes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn non_members_are_refused_with_fix_logged() {
     let content = random_bytes(1_000_000);
-    let registry = Registry::start(content.clone());
-    let node = Node::start(&registry.name, 7, &[]);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     // A node with another cluster key.
-    let outsider = Node::start(&registry.name, 8, &[&node]);
+    let outsider = Node::start(&registry.host, 8, &[&node]);
     for log in [&outsider, &node] {
         log.wait_for_log(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
     }
     // A non-member at the gossip port.
-    let gossip = until(node.dir.path(), || {
+    let find_port = || {
         // The port is not reported; it is the process's only other TCP listener.
-        let reported =
-            [&node.listen, &node.metrics, &node.swarm].map(|address| address.parse::<SocketAddr>().unwrap().port());
-        ports_of(node.child.as_ref().unwrap().id())
-            .into_iter()
-            .find(|port| !reported.contains(port) && speaks_multistream(*port))
-    });
+        let reported = [&node.listen, &node.metrics_listen, &node.swarm]
+            .map(|address| address.parse::<SocketAddr>().unwrap().port());
+        ports_of(node.pid()).into_iter().find(|port| !reported.contains(port) && speaks_multistream(*port))
+    };
+    let gossip = node.until("the gossip port", find_port).unwrap();
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
         .with_tcp(libp2p::tcp::Config::default(), libp2p::noise::Config::new, libp2p::yamux::Config::default)
@@ -224,10 +226,8 @@ async fn non_members_are_refused_with_fix_logged() {
         .unwrap()
         .build();
     let address: libp2p::Multiaddr = format!("/ip4/127.0.0.1/tcp/{gossip}").parse().unwrap();
-    let begin = Instant::now();
     // A single rejection may concern a member whose join has not propagated yet.
-    while !node.log().contains("gossip connection from a non-member") {
-        assert!(begin.elapsed() < Duration::from_secs(60), "the rejection is not logged");
+    let is_logged = async || {
         dialler.dial(address.clone()).unwrap();
         let closed = async {
             loop {
@@ -238,14 +238,15 @@ async fn non_members_are_refused_with_fix_logged() {
             }
         };
         tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a non-member is disconnected");
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+        node.log().contains("gossip connection from a non-member")
+    };
+    wait::until_async("the rejection in the log", is_logged).await.unwrap();
     node.wait_for_log(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
-    assert!(node.get(&blob("some/repo", &content)).0 == 200);
+    assert!(node.get(&blob_path("some/repo", &content)).0 == 200);
 }
 
 /// Returns the TCP ports of 127.0.0.1 on which a process listens.
-fn ports_of(process: u32) -> Vec<u16> {
+fn ports_of(process: nix::unistd::Pid) -> Vec<u16> {
     let links = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap().flatten();
     let sockets: Vec<String> = links
         .filter_map(|link| {
@@ -336,16 +337,16 @@ impl Raw {
 
 /// Returns the memory of a node's process, in bytes.
 fn memory(node: &Node) -> u64 {
-    let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.child.as_ref().unwrap().id())).unwrap();
+    let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.pid())).unwrap();
     statm.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn greedy_members_are_limited() {
     let content = random_bytes(30_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let node = Node::start_with(&registry.name, 7, &[], "tls = false");
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start_with(&registry.host, 7, &[], "tls = false");
     node.wait_for_members(1);
     assert!(node.get(&path) == (200, content.to_vec()));
     let before = memory(&node);
@@ -369,7 +370,7 @@ async fn greedy_members_are_limited() {
     let request = PieceRequest {
         object: nydus_scheduler::Object(digest),
         size: Some(content.len() as u64),
-        origin: format!("{}/some/repo", registry.name).into(),
+        origin: format!("{}/some/repo", registry.host).into(),
         group: 0,
         mask: (0..4)
             .fold(nydus_scheduler::grid::Mask::NONE, |all, piece| all.or(nydus_scheduler::grid::Mask::of(piece))),
@@ -404,6 +405,7 @@ async fn greedy_members_are_limited() {
     // A peer that reads nothing is disconnected.
     let mut last = held.into_inner().unwrap().swap_remove(0);
     let rest = tokio::time::timeout(Duration::from_secs(60), async {
+        // Time is the subject: a write may block for 10 s.
         tokio::time::sleep(Duration::from_secs(12)).await;
         let mut sink = Vec::new();
         // The bytes in the socket buffers, and then EOF.
@@ -417,8 +419,8 @@ async fn greedy_members_are_limited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_non_members_do_not_block_members() {
     let content = random_bytes(3_000_000);
-    let registry = Registry::start(content.clone());
-    let node = Node::start(&registry.name, 7, &[]);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     let to: SocketAddr = node.swarm.parse().unwrap();
     let mut silent = Vec::new();
@@ -428,8 +430,8 @@ async fn idle_non_members_do_not_block_members() {
         silent.push(socket.connect(to).await.unwrap());
     }
     node.wait_for_log(&["WARN", "unauthenticated connections per address"]);
-    let member = Node::start(&registry.name, 7, &[&node]);
+    let member = Node::start(&registry.host, 7, &[&node]);
     member.wait_for_members(2);
     drop(silent);
-    assert!(member.get(&blob("some/repo", &content)) == (200, content.to_vec()));
+    assert!(member.get(&blob_path("some/repo", &content)) == (200, content.to_vec()));
 }

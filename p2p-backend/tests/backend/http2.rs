@@ -10,11 +10,12 @@ use h2::{Reason, RecvStream};
 use http::{Request, Response};
 use nydus_backend::http::Timeouts;
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::authority::Authority;
+use nydus_test_support::registry::digest;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use crate::authority::Authority;
-use crate::server::{digest, long_timeouts, sample};
+use crate::server::{long_timeouts, sample, trusting};
 
 /// For connections that are meant to stay silent.
 fn limits() -> Timeouts {
@@ -54,8 +55,8 @@ struct Server {
 
 impl Server {
     async fn start(faults: &'static [H2Fault]) -> Option<Self> {
-        let authority = Authority::new()?;
-        let acceptor = authority.acceptor(&[b"h2"]);
+        let authority = Authority::temporary()?;
+        let acceptor = authority.acceptor(&[b"h2"]).unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let connections = Arc::new(AtomicUsize::new(0));
@@ -86,7 +87,7 @@ impl Server {
     fn client_with(&self, timeouts: Timeouts) -> Client {
         let options = ClientOptions {
             scheme: Scheme::Https,
-            tls: self.authority.trusted(),
+            tls: trusting(&self.authority),
             timeouts,
             ..ClientOptions::default()
         };
@@ -110,7 +111,7 @@ async fn talk(mut connection: Http2, fault: H2Fault) {
             H2Fault::Resets(reason) => answer.send_reset(reason),
             H2Fault::ResetsBodies => {
                 let mut body = send(&request, &mut answer, 5);
-                // After the bytes, not instead of them.
+                // The delay is part of the fault: h2 drops the bytes that are still queued at a reset.
                 tokio::spawn(async move {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     if let Some(body) = &mut body {
@@ -220,7 +221,7 @@ async fn silent_connection_is_retired_after_cancel() {
     // The timeout is longer than this reader waits, as may happen under a route's deadline.
     let long_timeouts = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
     let options =
-        ClientOptions { tls: server.authority.trusted(), timeouts: long_timeouts, ..ClientOptions::default() };
+        ClientOptions { tls: trusting(&server.authority), timeouts: long_timeouts, ..ClientOptions::default() };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);
     // The first reader times out; on a busy machine the silence may still be too short when the next one starts.

@@ -1,23 +1,19 @@
 //! Joining, with each node in its own network namespace and with the default ports.
 
 use std::io::{BufRead as _, BufReader};
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Command, Stdio};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use nydus_backend::overview::{Delivery, Diagnosis, Peer};
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::needs;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-
-use crate::node::until;
 
 /// A machine: network and mount namespaces, which last as long as the process that holds them.
 struct Machine {
     dir: TempDir,
     holder: Child,
-    daemon: Option<Child>,
+    mirror: Mirror,
 }
 
 impl Machine {
@@ -31,9 +27,7 @@ impl Machine {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("key"), hex::encode([7; 32])).unwrap();
-        std::fs::set_permissions(dir.path().join("key"), std::fs::Permissions::from_mode(0o600)).unwrap();
-        Some(Self { dir, holder, daemon: None })
+        Some(Self { dir, holder, mirror: Mirror::default() })
     }
 
     /// Returns two machines whose `eth0` are a veth pair without addresses.
@@ -57,61 +51,50 @@ impl Machine {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Starts nydus-p2p with these keys of `[swarm]`.
-    fn start(&mut self, keys: &str) {
-        let dir = self.dir.path().display();
-        let config = format!("data_dir = \"{dir}/disk/data\"\n[swarm]\ncluster_key_file = \"{dir}/key\"\n{keys}");
-        std::fs::write(self.dir.path().join("config"), config).unwrap();
-        let script = format!("exec {} --config config 2>>log", env!("CARGO_BIN_EXE_nydus-p2p"));
-        self.daemon = Some(self.shell(&script).spawn().unwrap());
-        until(self.dir.path(), || self.ask::<Diagnosis>("127.0.0.1:4002/swarm/status"));
-    }
-
-    fn stop(&mut self, signal: Signal) {
-        if let Some(mut daemon) = self.daemon.take() {
-            kill(Pid::from_raw(daemon.id() as i32), signal).unwrap();
-            daemon.wait().unwrap();
-        }
+    /// Starts nydus-p2p with these seeds and other keys of `[swarm]`.
+    fn start(&mut self, seeds: &[&str], keys: &str) {
+        let seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
+        let config = Config::default_ports().unset("keep_free").set("data_dir", self.dir.path().join("disk/data"));
+        let mut command = self.shell("exec \"$0\" \"$@\"");
+        command.arg(env!("CARGO_BIN_EXE_nydus-p2p"));
+        self.mirror = Mirror::start(command, self.dir.path(), &config.swarm(7, &seeds, keys)).unwrap();
+        assert!(self.ask::<Diagnosis>("127.0.0.1:4002/swarm/status").is_some());
     }
 
     fn ask<T: DeserializeOwned>(&self, arguments: &str) -> Option<T> {
         serde_json::from_str(&self.sh(&format!("curl -s --noproxy '*' {arguments} || true"))).ok()
     }
 
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
-    }
-
     /// Waits until the ready members are those at these addresses.
     fn wait_for_members(&self, addresses: &[&str]) {
-        until(self.dir.path(), || {
+        let are_ready = || {
             let peers: Vec<Peer> = self.ask("127.0.0.1:4002/swarm/peers")?;
             let ready = peers.iter().filter(|peer| peer.standing == "ready");
             let mut found: Vec<&str> = ready.map(|peer| peer.address.trim_end_matches(":4011")).collect();
             found.sort_unstable();
             (found == addresses).then_some(())
-        });
+        };
+        self.mirror.until(&format!("the members {addresses:?}"), are_ready).unwrap();
     }
 
     /// Waits until `swarm forget` reaches this many nodes.
     fn reaches(&self, nodes: u64) {
         let request = format!("-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}", "0".repeat(64));
-        until(self.dir.path(), || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes));
+        self.mirror
+            .until("the gossip mesh", || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes))
+            .unwrap();
     }
 }
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            println!("{}", self.log());
-        }
-        self.stop(Signal::SIGKILL);
+        drop(std::mem::take(&mut self.mirror));
         // This closes its input, which ends it.
         self.holder.wait().unwrap();
     }
 }
 
-const SEED: &str = "seeds = [\"10.79.1.1\"]";
+const SEED: &str = "10.79.1.1";
 const BOTH: [&str; 2] = ["10.79.1.1", "10.79.1.2"];
 
 fn connect(pair: &[Machine; 2]) {
@@ -124,9 +107,9 @@ fn multihomed_seed_learns_its_address() {
     connect(&pair);
     pair[0].sh("ip link add out up type veth peer name far; ip address add 10.80.0.2/24 dev out");
     pair[0].sh("ip link set far up; ip route add default via 10.80.0.1");
-    pair[0].start("");
+    pair[0].start(&[], "");
     pair[0].wait_for_members(&["10.80.0.2"]);
-    pair[1].start(SEED);
+    pair[1].start(&[SEED], "");
     pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
 }
 
@@ -134,7 +117,7 @@ fn multihomed_seed_learns_its_address() {
 fn nodes_follow_late_network_and_address_change() {
     let Some(mut pair) = Machine::pair() else { return };
     for machine in &mut pair {
-        machine.start(SEED);
+        machine.start(&[SEED], "");
         machine.wait_for_members(&["127.0.0.1"]);
     }
     connect(&pair);
@@ -150,7 +133,7 @@ fn dual_stack_nodes_join_over_either_family() {
         let Some(mut pair) = Machine::pair() else { return };
         for (machine, ip) in pair.iter_mut().zip(ips) {
             machine.sh(&format!("ip address add {ip}/{prefix} dev eth0"));
-            machine.start(&format!("listen = \"[::]:4011\"\ngossip_listen = \"[::]:4012\"\nseeds = [{:?}]", ips[0]));
+            machine.start(&ips[..1], "listen = \"[::]:4011\"\ngossip_listen = \"[::]:4012\"");
         }
         pair.iter().for_each(|machine| machine.wait_for_members(&members));
         pair[0].reaches(2);
@@ -164,10 +147,10 @@ fn node_joins_on_full_disk() {
     // One has no free blocks, the other no free inodes.
     pair[0].sh("mkdir disk; mount -t tmpfs -o size=4k none disk; echo > disk/ballast");
     pair[1].sh("mkdir disk; mount -t tmpfs -o nr_inodes=16 none disk; touch $(seq -f disk/ballast%g 16) || true");
-    pair.iter_mut().for_each(|machine| machine.start(SEED));
+    pair.iter_mut().for_each(|machine| machine.start(&[SEED], ""));
     for machine in &pair {
         machine.wait_for_members(&BOTH);
-        assert!(machine.log().contains("disk full"));
+        assert!(machine.mirror.log().contains("disk full"));
         assert_eq!(machine.sh("curl -s --noproxy '*' 127.0.0.1:4003/healthy"), "ok\n");
     }
     pair[1].sh("rm disk/ballast*");

@@ -6,12 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use nydus_test_support::needs;
+use nydus_test_support::registry::{MockRegistry, blob_path};
 use socket2::{Domain, Socket, Type};
 
 use crate::child;
-use crate::daemon::program;
-use crate::node::{Node, ask, until};
-use crate::registry::{Registry, blob, random_bytes};
+use crate::node::{Node, ask, program};
+use crate::server::random_bytes;
 
 const DESCRIPTORS: usize = 256;
 /// The connections that `listen` takes with these.
@@ -61,8 +61,8 @@ fn status(mut stream: &TcpStream) -> u16 {
 #[test]
 fn held_connections_starve_no_other_caller() {
     let content = random_bytes(100_000);
-    let registry = Registry::start(content.clone());
-    let node = prepare(&registry.name, "600s");
+    let registry = MockRegistry::with_blob(&content);
+    let node = prepare(&registry.host, "600s");
     // The log does not name this port. No other test uses the address, so it stays free.
     let gossip = TcpListener::bind("127.0.40.12:0").unwrap().local_addr().unwrap().to_string();
     node.edit("gossip_listen = \"127.0.0.1:0\"", &format!("gossip_listen = '{gossip}'"));
@@ -74,22 +74,22 @@ fn held_connections_starve_no_other_caller() {
         ("listen", &node.listen, UNFINISHED_BODY),
         ("pod_listen", &pods, UNFINISHED_BODY),
         ("health_listen", &health, "GET /healthy HTTP/1.1\r\nX: "),
-        ("metrics_listen", &node.metrics, "GET /none HTTP/1.1\r\n\r\n"),
+        ("metrics_listen", &node.metrics_listen, "GET /none HTTP/1.1\r\n\r\n"),
         ("swarm.listen", &node.swarm, ""),
         ("swarm.gossip_listen", &gossip, ""),
     ] {
         held.extend((0..LISTEN + 10).map(|_| send(GREEDY, address, text)));
         node.wait_for_log(&["connection limit reached", &format!("listener={key:?}"), &GREEDY.to_string()]);
     }
-    let descriptors = format!("/proc/{}/fd", node.child.as_ref().unwrap().id());
-    until(node.dir.path(), || (std::fs::read_dir(&descriptors).unwrap().count() < DESCRIPTORS * 2 / 3).then_some(()));
-    assert_eq!(node.get(&blob("a", &content)), (200, content.to_vec()));
+    let descriptors = format!("/proc/{}/fd", node.pid());
+    node.until("free descriptors", || std::fs::read_dir(&descriptors).unwrap().count() < DESCRIPTORS * 2 / 3).unwrap();
+    assert_eq!(node.get(&blob_path("a", &content)), (200, content.to_vec()));
     assert_eq!(ask(&health, "GET", "/healthy", "").unwrap().0, 200);
-    assert_eq!(ask(&node.metrics, "GET", "/metrics", "").unwrap().0, 200);
+    assert_eq!(ask(&node.metrics_listen, "GET", "/metrics", "").unwrap().0, 200);
     assert_eq!(status(&send(MODEST, &pods, "GET / HTTP/1.1\r\n\r\n")), 400);
     let greeting = "\x13/multistream/1.0.0\n";
     send(MODEST, &gossip, greeting).read_exact(&mut vec![0; greeting.len()]).unwrap();
-    Node::start(&registry.name, 7, &[&node]).wait_for_members(2);
+    Node::start(&registry.host, 7, &[&node]).wait_for_members(2);
 }
 
 #[tokio::test]
@@ -114,9 +114,9 @@ async fn callers_elsewhere_have_slots_of_their_own() {
 #[test]
 fn own_crowd_beyond_limit_is_served() {
     let content = random_bytes(1000);
-    let registry = Registry::start(content.clone());
-    let node = start(prepare(&registry.name, "600s"));
-    let request = format!("GET {} HTTP/1.1\r\nHost: x\r\n\r\n", blob("a", &content));
+    let registry = MockRegistry::with_blob(&content);
+    let node = start(prepare(&registry.host, "600s"));
+    let request = format!("GET {} HTTP/1.1\r\nHost: x\r\n\r\n", blob_path("a", &content));
     let crowd: Vec<_> = (0..DESCRIPTORS).map(|_| send(NODE, &node.listen, &request)).collect();
     assert!(crowd.iter().all(|caller| status(caller) == 200));
 }
@@ -137,7 +137,7 @@ fn tunnels_count_and_give_way() {
         tunnel.set_nonblocking(true).unwrap();
         tunnel.read_to_end(&mut Vec::new()).is_ok()
     };
-    until(node.dir.path(), || (held.iter().filter(|tunnel| is_closed(tunnel)).count() == 1).then_some(()));
+    node.until("a closed tunnel", || held.iter().filter(|tunnel| is_closed(tunnel)).count() == 1).unwrap();
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn rebound_name_is_refused_on_every_listener() {
 #[tokio::test]
 async fn http2_is_served() {
     let node = start(prepare("registry.invalid", "600s"));
-    let stream = tokio::net::TcpStream::connect(&node.metrics).await.unwrap();
+    let stream = tokio::net::TcpStream::connect(&node.metrics_listen).await.unwrap();
     let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
-    let request = http::Request::get(format!("http://{}/metrics", node.metrics)).body(()).unwrap();
+    let request = http::Request::get(format!("http://{}/metrics", node.metrics_listen)).body(()).unwrap();
     assert_eq!(client.send_request(request, true).unwrap().0.await.unwrap().status(), 200);
 }

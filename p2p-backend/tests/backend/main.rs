@@ -1,17 +1,15 @@
 //! Integration tests of the registry client, routes and `nydus-p2p`.
 //!
-//! Most tests run against in-process servers with a minimal HTTP implementation ([`server`]), which can misbehave as no HTTP library would.
+//! The client is tested against scripted servers ([`server`]), which can misbehave as no HTTP library would.
 //! Timeouts are short; no test depends on how long something takes, only on its outcome and its number of requests. `nydus-p2p` is tested
 //! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`], [`sources`]).
 #![expect(clippy::print_stdout, reason = "a failed test shows the logs of its nodes")]
 
 mod any_registry;
 mod auth;
-mod authority;
 mod blobs;
 mod child;
 mod credentials;
-mod daemon;
 mod deadlines;
 mod dns;
 mod docker_registry;
@@ -28,7 +26,6 @@ mod prefixed;
 mod program;
 mod proxies;
 mod reader;
-mod registry;
 mod released;
 mod rights;
 mod routes;

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use nydus_backend::registry::{MAX_MANIFEST, RegistryError};
+use nydus_test_support::registry::digest;
 
-use crate::server::{Framing, Reply, Seen, Server, digest};
+use crate::server::{Framing, Reply, Seen, Server};
 
 const MANIFEST: &str = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[]}"#;
 

@@ -2,41 +2,37 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
-use nix::sys::signal::Signal;
+use nydus_test_support::registry::{MockRegistry, blob_path};
 
-use crate::daemon::{Daemon, config};
-use crate::registry::{Registry, blob, random_bytes};
+use crate::node::standalone;
+use crate::server::random_bytes;
 
 #[cfg(target_env = "gnu")]
 #[test]
 fn memory_is_released_after_load() {
     let (dir, content) = (tempfile::tempdir().unwrap(), random_bytes(8 << 20));
-    let (path, registry) = (blob("some/repo", &content), Registry::start(content.clone()));
-    let daemon = Daemon::start(&config(dir.path(), &registry.name));
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let daemon = standalone(dir.path(), &registry);
     let kib = || -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.child.id())).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.pid())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.trim_end_matches("kB").trim().parse().unwrap()
     };
     let ask = |method: &str| {
-        let mut stream = TcpStream::connect(&daemon.address).unwrap();
+        let mut stream = TcpStream::connect(&daemon.listen).unwrap();
         write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
         stream.read_exact(&mut [0]).unwrap();
         stream
     };
-    daemon.get(&path);
+    assert_eq!(daemon.get(&path, &[]).unwrap().status, 200);
     let before = kib();
     // Connections that stay leave blocks in use amid the freed ones.
     let (crowd, _idle): (Vec<_>, Vec<_>) = (0..100).map(|_| (ask("GET"), ask("HEAD"))).unzip();
     let during = kib();
     drop(crowd);
-    let is_back = (0..600).any(|_| {
-        std::thread::sleep(Duration::from_millis(100));
-        kib() < before + during.saturating_sub(before) / 4
-    });
+    let is_back = daemon.until("the release", || kib() < before + during.saturating_sub(before) / 4).is_ok();
     let after = kib();
-    daemon.end(Signal::SIGKILL);
     assert!(is_back, "{before} KiB before, {during} during and {after} after");
 }

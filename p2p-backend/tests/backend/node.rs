@@ -2,25 +2,22 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
+use std::ops::Deref;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
+use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::registry::MockRegistry;
 use tempfile::TempDir;
 
-use crate::daemon::program;
-use crate::registry::Registry;
+/// With the requests and summaries of peers.
+const LOG_LEVEL: &str = "info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace";
 
-/// A node's directory and process.
+/// A [`Mirror`] in a directory of its own, with shorthands that panic.
 pub(crate) struct Node {
+    mirror: Mirror,
     pub(crate) dir: TempDir,
-    pub(crate) child: Option<Child>,
-    pub(crate) listen: String,
-    pub(crate) metrics: String,
-    pub(crate) swarm: String,
 }
 
 impl Node {
@@ -41,71 +38,37 @@ impl Node {
     /// The same without starting it.
     pub(crate) fn prepare(registry: &str, key: u8, seeds: &[&Node], keys: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let node = Self { dir, child: None, listen: String::new(), metrics: String::new(), swarm: String::new() };
-        let seeds: Vec<String> = seeds.iter().map(|seed| format!("{:?}", seed.swarm)).collect();
-        let path = node.dir.path().join("key");
-        std::fs::write(&path, hex::encode([key; 32])).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let text = format!(
-            "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\n\
-             data_dir = \"{dir}/data\"\nkeep_free = \"0%\"\ndefault_registry = \"{registry}\"\n\
-             log_level = \"info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace\"\n\
-             [[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n\
-             [swarm]\nlisten = \"127.0.0.1:0\"\ngossip_listen = \"127.0.0.1:0\"\ncluster_key_file = \"{dir}/key\"\nseeds = [{seeds}]\n\
-             {keys}\n",
-            dir = node.dir.path().display(),
-            seeds = seeds.join(", "),
-        );
-        std::fs::write(node.dir.path().join("config.toml"), text).unwrap();
-        node
+        let seeds: Vec<String> = seeds.iter().map(|seed| seed.swarm.clone()).collect();
+        let config = config(registry).log_level(LOG_LEVEL).swarm(key, &seeds, keys);
+        Self { mirror: Mirror::prepare(dir.path(), &config).unwrap(), dir }
     }
 
     pub(crate) fn run(&mut self) {
         self.run_as(program());
     }
 
-    pub(crate) fn run_as(&mut self, mut program: Command) {
-        let before = self.log().len();
-        let log = std::fs::File::options().append(true).create(true).open(self.dir.path().join("log")).unwrap();
-        let config = self.dir.path().join("config.toml");
-        let child = program.arg("--config").arg(config).stdin(Stdio::null()).stderr(log).spawn().unwrap();
-        self.child = Some(child);
-        let line = until(self.dir.path(), || {
-            self.log()[before..].lines().find(|line| line.contains("nydus-p2p is ready")).map(str::to_owned)
-        });
-        let value = |key: &str| line.split_once(&format!(" {key}=\"")).unwrap().1.split_once('"').unwrap().0.to_owned();
-        (self.listen, self.metrics, self.swarm) = (value("listen"), value("metrics"), value("swarm"));
+    pub(crate) fn run_as(&mut self, program: Command) {
+        self.mirror.run(program).unwrap();
     }
 
     /// Restarts the node with `part` of its configuration replaced.
     pub(crate) fn configure(&mut self, part: &str, instead: &str) {
         self.edit(part, instead);
-        self.kill(Signal::SIGKILL);
         self.run();
     }
 
     /// Replaces `part` of the configuration for the next start.
     pub(crate) fn edit(&self, part: &str, instead: &str) {
-        let config = self.dir.path().join("config.toml");
-        let text = std::fs::read_to_string(&config).unwrap();
-        assert!(text.contains(part), "{text}");
-        std::fs::write(&config, text.replace(part, instead)).unwrap();
-    }
-
-    pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+        self.mirror.edit(part, instead).unwrap();
     }
 
     /// Waits until it has this many members.
     pub(crate) fn wait_for_members(&self, members: usize) {
-        until(self.dir.path(), || (self.metric("nydus_p2p_swarm_members") == members as u64).then_some(()));
+        self.mirror.wait_for_members(members).unwrap();
     }
 
     pub(crate) fn metric(&self, name: &str) -> u64 {
-        let (_, text) = ask(&self.metrics, "GET", "/metrics", "").unwrap();
-        let text = String::from_utf8(text).unwrap();
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.map_or(0, |value| value.parse().unwrap())
+        self.mirror.metric(name).unwrap()
     }
 
     pub(crate) fn get(&self, path: &str) -> (u16, Vec<u8>) {
@@ -122,43 +85,46 @@ impl Node {
 
     /// Waits for a log line that contains all `words`.
     pub(crate) fn wait_for_log(&self, words: &[&str]) {
-        let logged = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word))).then_some(());
-        until(self.dir.path(), logged);
+        self.mirror.wait_for_log(words).unwrap();
     }
 
     pub(crate) fn kill(&mut self, signal: Signal) -> Option<i32> {
-        let mut child = self.child.take().unwrap();
-        kill(Pid::from_raw(child.id() as i32), signal).unwrap();
-        child.wait().unwrap().code()
+        self.mirror.end(signal).unwrap().code()
+    }
+}
+
+impl Deref for Node {
+    type Target = Mirror;
+
+    fn deref(&self) -> &Mirror {
+        &self.mirror
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            let log = self.log();
-            let lines: Vec<&str> = log.lines().collect();
-            let numbers = ask(&self.metrics, "GET", "/metrics", "").map(|(_, text)| text).unwrap_or_default();
-            let numbers = String::from_utf8_lossy(&numbers).into_owned();
-            let logged = numbers.lines().filter(|line| line.contains("_swarm_") && !line.starts_with('#'));
-            println!("{}", logged.collect::<Vec<_>>().join("\n"));
-            println!("--- {}\n{}", self.swarm, lines[lines.len().saturating_sub(60)..].join("\n"));
-        }
-        if self.child.is_some() {
-            self.kill(Signal::SIGKILL);
+        if std::thread::panicking()
+            && let Ok(metrics) = self.metrics()
+        {
+            for sample in metrics.samples().iter().filter(|sample| sample.name.contains("_swarm_")) {
+                println!("{} {:?} {}", sample.name, sample.labels, sample.value);
+            }
         }
     }
 }
 
-pub(crate) fn until<T>(what: &Path, found: impl Fn() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = found() {
-            return found;
-        }
-        assert!(begin.elapsed() < Duration::from_secs(60), "{} did not get there", what.display());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+pub(crate) fn program() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_nydus-p2p"))
+}
+
+/// Returns the configuration of a mirror outside any cluster.
+pub(crate) fn config(registry: &str) -> Config {
+    Config::any_ports().default_registry(registry)
+}
+
+/// Starts such a mirror.
+pub(crate) fn standalone(dir: &Path, registry: &MockRegistry) -> Mirror {
+    Mirror::start(program(), dir, &config(&registry.host)).unwrap()
 }
 
 /// Sends a request; returns the status and the received body.
@@ -173,15 +139,15 @@ pub(crate) fn ask(address: &str, method: &str, path: &str, headers: &str) -> std
 }
 
 /// Starts a cluster of `count` nodes.
-pub(crate) fn cluster(registry: &Registry, count: usize) -> Vec<Node> {
+pub(crate) fn cluster(registry: &MockRegistry, count: usize) -> Vec<Node> {
     cluster_with(registry, count, "")
 }
 
 /// The same with additional keys of `[swarm]`.
-pub(crate) fn cluster_with(registry: &Registry, count: usize, keys: &str) -> Vec<Node> {
-    let mut nodes = vec![Node::start_with(&registry.name, 7, &[], keys)];
+pub(crate) fn cluster_with(registry: &MockRegistry, count: usize, keys: &str) -> Vec<Node> {
+    let mut nodes = vec![Node::start_with(&registry.host, 7, &[], keys)];
     while nodes.len() < count {
-        nodes.push(Node::start_with(&registry.name, 7, &[&nodes[0]], keys));
+        nodes.push(Node::start_with(&registry.host, 7, &[&nodes[0]], keys));
     }
     nodes.iter().for_each(|node| node.wait_for_members(count));
     nodes

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use nydus_backend::Credential;
 use nydus_backend::registry::{Client, ClientOptions};
+use nydus_test_support::registry::digest;
 
 use crate::node::Node;
-use crate::server::{Reply, Server, client, digest};
+use crate::server::{Reply, Server, client};
 
 const OWN_HEADER: &str = "x-api-key";
 

@@ -3,10 +3,11 @@
 use std::process::Command;
 
 use nydus_test_support::needs::{Need, met};
+use nydus_test_support::registry::digest;
 use serde_json::json;
 
-use crate::node::{Node, ask, until};
-use crate::server::{Reply, Server, digest, sample};
+use crate::node::{Node, ask};
+use crate::server::{Reply, Server, sample};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -56,6 +57,6 @@ async fn skopeo_reads_a_registry_that_wants_tokens() {
     assert_eq!(std::fs::read(copy.join(&digest(&sample(5000))["sha256:".len()..])).unwrap(), sample(5000));
     assert!(skopeo(&["list-tags", "--tls-verify=false", &format!("docker://{prefix}/team/app")]).contains("next"));
     // The token was anonymous, so the status page may name the image.
-    let page = || String::from_utf8(ask(&node.metrics, "GET", "/status.json", "").unwrap().1).unwrap();
-    until(node.dir.path(), || page().contains("/team/app:1").then_some(()));
+    let page = || String::from_utf8(ask(&node.metrics_listen, "GET", "/status.json", "").unwrap().1).unwrap();
+    node.until("the name on the status page", || page().contains("/team/app:1")).unwrap();
 }

@@ -1,5 +1,6 @@
 //! `nydus-p2p` as a process: flags, signals and recovery after a kill.
 
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Output;
@@ -8,10 +9,23 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nydus_test_support::mirror::Mirror;
+use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
+use nydus_test_support::wait;
 
-use crate::daemon::{Daemon, config, part, program};
-use crate::registry::{Mode, Registry, blob, random_bytes};
+use crate::node::{ask, config, program, standalone};
+use crate::server::random_bytes;
+
+/// Requests a range; returns the status and the received body.
+fn part(address: &str, path: &str, range: Range<usize>) -> std::io::Result<(u16, Vec<u8>)> {
+    ask(address, "GET", path, &format!("Range: bytes={}-{}\r\n", range.start, range.end - 1))
+}
+
+fn whole(mirror: &Mirror, path: &str) -> Vec<u8> {
+    let answer = mirror.get(path, &[]).unwrap();
+    assert_eq!(answer.status, 200, "{answer:?}");
+    answer.body
+}
 
 fn check(config: &Path, flags: &[&str]) -> Output {
     program().arg("--config").arg(config).arg("--check-config").args(flags).output().unwrap()
@@ -20,7 +34,7 @@ fn check(config: &Path, flags: &[&str]) -> Output {
 #[test]
 fn invalid_config_error_names_key() {
     let dir = tempfile::tempdir().unwrap();
-    let good = config(dir.path(), "localhost:5000");
+    let good = Mirror::prepare(dir.path(), &config("localhost:5000")).unwrap().config_file();
     assert!(check(&good, &[]).status.success());
     let logged = |output: Output| {
         assert!(!output.status.success());
@@ -37,7 +51,7 @@ fn invalid_config_error_names_key() {
 #[test]
 fn check_reads_same_files_as_start() {
     let dir = tempfile::tempdir().unwrap();
-    let good = config(dir.path(), "localhost:5000");
+    let good = Mirror::prepare(dir.path(), &config("localhost:5000")).unwrap().config_file();
     let text = std::fs::read_to_string(&good).unwrap();
     let file = |name: &str, body: &str| {
         let path = dir.path().join(name);
@@ -70,24 +84,24 @@ fn check_reads_same_files_as_start() {
 fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(3_500_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let (config, sent) = (config(dir.path(), &registry.name), &registry.sent);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
 
-    let mut daemon = Daemon::start(&config);
-    assert!(daemon.get(&path) == *content);
+    let mut daemon = standalone(dir.path(), &registry);
+    assert!(whole(&daemon, &path) == *content);
     // A reader has its bytes before they are stored.
-    daemon.wait_for_log("blob finished");
-    let second = program().arg("--config").arg(&config).output().unwrap();
+    daemon.wait_for_log(&["blob finished"]).unwrap();
+    let second = program().arg("--config").arg(daemon.config_file()).output().unwrap();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use by another nydus-p2p"));
-    assert_eq!(daemon.end(Signal::SIGKILL).0, None);
-    assert_eq!(sent.load(Ordering::SeqCst), content.len());
+    assert_eq!(daemon.end(Signal::SIGKILL).unwrap().code(), None);
+    assert_eq!(registry.sent(), content.len());
 
-    let daemon = Daemon::start(&config);
-    assert!(daemon.get(&path) == *content);
-    assert_eq!(sent.load(Ordering::SeqCst), content.len(), "what was stored before the kill is used");
-    let (code, log) = daemon.end(Signal::SIGTERM);
+    let mut daemon = standalone(dir.path(), &registry);
+    assert!(whole(&daemon, &path) == *content);
+    assert_eq!(registry.sent(), content.len(), "what was stored before the kill is used");
+    let code = daemon.end(Signal::SIGTERM).unwrap().code();
+    let log = daemon.log();
     assert_eq!(code, Some(0), "{log}");
 }
 
@@ -95,28 +109,29 @@ fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
 fn registry_faults_get_timely_attributed_errors() {
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(9_000_000);
-    let registry = Registry::start(content.clone());
-    let daemon = Daemon::start(&config(dir.path(), &registry.name));
-    let (path, other) = (blob("some/repo", &content), blob("other/repo", &content));
-    assert_eq!(part(&daemon.address, &path, 0..10).unwrap(), (206, content[..10].to_vec()));
+    let registry = MockRegistry::with_blob(&content);
+    let mut daemon = standalone(dir.path(), &registry);
+    let (path, other) = (blob_path("some/repo", &content), blob_path("other/repo", &content));
+    assert_eq!(part(&daemon.listen, &path, 0..10).unwrap(), (206, content[..10].to_vec()));
 
-    for mode in [Mode::Hung, Mode::Down] {
-        registry.set(mode);
+    for mode in [Mode::Silent, Mode::Down] {
+        registry.set(mode.clone());
         let begin = Instant::now();
-        let (status, body) = part(&daemon.address, &other, 0..10).unwrap();
+        let (status, body) = part(&daemon.listen, &other, 0..10).unwrap();
         let (took, body) = (begin.elapsed(), String::from_utf8(body).unwrap());
-        assert!(status == 503 && body.contains(&registry.name), "{mode:?}: {status} {body}");
+        assert!(status == 503 && body.contains(&registry.host), "{mode:?}: {status} {body}");
         // The registry alone would be waited for longer.
         assert!(took < Duration::from_secs(30), "{mode:?}: headers took {took:?}");
-        assert_eq!(part(&daemon.address, &path, 0..10).unwrap().1, content[..10], "{mode:?}: what is here is served");
+        assert_eq!(part(&daemon.listen, &path, 0..10).unwrap().1, content[..10], "{mode:?}: what is here is served");
     }
-    registry.set(Mode::Cut(300_000));
-    let (status, body) = part(&daemon.address, &path, 8_400_000..8_900_000).unwrap();
+    registry.set(Mode::CutAfter(300_000));
+    let (status, body) = part(&daemon.listen, &path, 8_400_000..8_900_000).unwrap();
     assert!(status == 206 && content[8_400_000..8_900_000].starts_with(&body), "{status}, {} bytes", body.len());
-    registry.set(Mode::Good);
-    assert!(daemon.get(&path) == *content, "nothing of it is remembered");
-    let name = registry.name.clone();
-    let (code, log) = daemon.end(Signal::SIGTERM);
+    registry.set(Mode::Plain);
+    assert!(whole(&daemon, &path) == *content, "nothing of it is remembered");
+    let name = registry.host.clone();
+    let code = daemon.end(Signal::SIGTERM).unwrap().code();
+    let log = daemon.log();
     assert_eq!(code, Some(0), "{log}");
     let logged = |line: &str| line.contains("WARN") && line.contains(&name) && line.contains("/v2/other/repo/blobs/");
     assert!(log.lines().any(logged), "no warning names registry and blob:\n{log}");
@@ -126,9 +141,8 @@ fn registry_faults_get_timely_attributed_errors() {
 fn kills_under_load_keep_data_intact() {
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(12_000_000);
-    let registry = Registry::start(content.clone());
-    let config = config(dir.path(), &registry.name);
-    let path = blob("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let path = blob_path("some/repo", &content);
     let address = Arc::new(Mutex::new(String::new()));
     let stop = Arc::new(AtomicBool::new(false));
     let right = Arc::new(AtomicUsize::new(0));
@@ -151,32 +165,28 @@ fn kills_under_load_keep_data_intact() {
         })
         .collect();
     for _ in 0..5 {
-        let daemon = Daemon::start(&config);
-        *address.lock().unwrap() = daemon.address.clone();
+        let mut daemon = standalone(dir.path(), &registry);
+        *address.lock().unwrap() = daemon.listen.clone();
         let before = right.load(Ordering::SeqCst);
-        while right.load(Ordering::SeqCst) < before + 5 {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        daemon.end(Signal::SIGKILL);
+        daemon.until("five more reads", || right.load(Ordering::SeqCst) >= before + 5).unwrap();
+        daemon.crash().unwrap();
     }
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
         reader.join().unwrap();
     }
-    let daemon = Daemon::start(&config);
-    assert!(daemon.get(&path) == *content);
+    let mut daemon = standalone(dir.path(), &registry);
+    assert!(whole(&daemon, &path) == *content);
     // The grants are saved soon; after that the registry is not needed.
     let written = || dir.path().join("data/rights").metadata().and_then(|file| file.modified()).ok();
     let begin = std::time::SystemTime::now();
-    part(&daemon.address, &blob("another/repo", &content), 0..1).unwrap();
-    while written().is_none_or(|when| when < begin) {
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    daemon.end(Signal::SIGKILL);
+    part(&daemon.listen, &blob_path("another/repo", &content), 0..1).unwrap();
+    daemon.until("the saved grants", || written().is_some_and(|when| when >= begin)).unwrap();
+    daemon.crash().unwrap();
     registry.set(Mode::Down);
-    let daemon = Daemon::start(&config);
-    assert!(daemon.get(&path) == *content);
-    assert_eq!(daemon.end(Signal::SIGTERM).0, Some(0));
+    let mut daemon = standalone(dir.path(), &registry);
+    assert!(whole(&daemon, &path) == *content);
+    assert_eq!(daemon.end(Signal::SIGTERM).unwrap().code(), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,35 +195,31 @@ async fn readers_bypass_hung_mirror_and_return() {
     use nydus_backend::{Avoid, Route, RouteOptions, Urgency};
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(6_000_000);
-    let registry = Registry::start(content.clone());
-    let daemon = Daemon::start(&config(dir.path(), &registry.name));
+    let registry = MockRegistry::with_blob(&content);
+    let mut daemon = standalone(dir.path(), &registry);
     let table = serde_json::json!({
-        "scheme": "http", "host": registry.name, "repo": "some/repo",
-        "mirrors": [{"host": format!("http://{}", daemon.address), "health_check_interval": 1}],
+        "scheme": "http", "host": registry.host, "repo": "some/repo",
+        "mirrors": [{"host": format!("http://{}", daemon.listen), "health_check_interval": 1}],
     });
     let limits = Timeouts { first_byte: Duration::from_millis(700), ..Timeouts::MIRROR };
     let options = RouteOptions { mirror_limits: limits, ..RouteOptions::default() };
     let route = Route::open(&nydus_backend::Config::from_parts("registry", table).unwrap(), options).unwrap();
-    let id = blob("", &content).rsplit_once(':').unwrap().1.parse().unwrap();
+    let id = blob_path("", &content).rsplit_once(':').unwrap().1.parse().unwrap();
     let read = async |at: u64| {
         let served = route.read_from(&id, at..at + 1000, Urgency::Demand, Avoid::Nothing).await.unwrap();
         assert_eq!(served.bytes, content[at as usize..at as usize + 1000]);
         served.from_mirror
     };
     let returns_to_mirror = async |at: u64| {
-        let begin = Instant::now();
-        while !read(at).await {
-            assert!(begin.elapsed() < Duration::from_secs(60), "the mirror was never asked again");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::until_async("a read from the mirror", async || read(at).await).await.unwrap();
     };
     returns_to_mirror(0).await;
-    let pid = Pid::from_raw(daemon.child.id() as i32);
+    let pid = daemon.pid();
     kill(pid, Signal::SIGSTOP).unwrap();
     assert!(!read(2_000_000).await && !read(3_000_000).await);
     kill(pid, Signal::SIGCONT).unwrap();
     returns_to_mirror(4_000_000).await;
-    daemon.end(Signal::SIGKILL);
+    daemon.crash().unwrap();
     assert!(!read(5_000_000).await);
 }
 
@@ -221,19 +227,19 @@ async fn readers_bypass_hung_mirror_and_return() {
 fn data_dir_entries_are_made_private() {
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(100_000);
-    let registry = Registry::start(content.clone());
-    let (config, data) = (config(dir.path(), &registry.name), dir.path().join("data"));
+    let registry = MockRegistry::with_blob(&content);
+    let data = dir.path().join("data");
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     let open_up = |path: &Path| std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     std::fs::create_dir(&data).unwrap();
     open_up(&data);
     for first in [true, false] {
-        let mut daemon = Daemon::start(&config);
-        assert!(daemon.get(&blob("some/repo", &content)) == *content);
+        let mut daemon = standalone(dir.path(), &registry);
+        assert!(whole(&daemon, &blob_path("some/repo", &content)) == *content);
         if first {
-            daemon.wait_for_log("blob finished");
+            daemon.wait_for_log(&["blob finished"]).unwrap();
         }
-        daemon.end(Signal::SIGKILL);
+        daemon.crash().unwrap();
         assert_eq!(mode(&data), 0o755, "the directory may be shared");
         for entry in [data.clone(), data.join("blobs")].iter().flat_map(|dir| dir.read_dir().unwrap()) {
             let path = entry.unwrap().path();

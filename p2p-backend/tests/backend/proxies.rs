@@ -5,13 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use nydus_backend::http::Tls;
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::authority::Authority;
+use nydus_test_support::mirror::Mirror;
+use nydus_test_support::registry::digest;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::authority::Authority;
 use crate::child;
-use crate::daemon::{self, Daemon};
-use crate::server::{Reply, Server, digest, long_timeouts, sample};
+use crate::node;
+use crate::server::{Reply, Server, long_timeouts, sample};
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
     Client::new(host, options).unwrap().blob_range("r", &digest(b"x"), 0..5).await
@@ -85,10 +87,10 @@ async fn connect_proxy_is_used_and_failures_name_it() {
         }
         return;
     }
-    let Some(authority) = Authority::new() else { return };
+    let Some(authority) = Authority::temporary() else { return };
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
-    let target = authority.wrap(inner.address).await;
-    let file = authority.file("ca.pem").display().to_string();
+    let target = authority.wrap(inner.address).await.unwrap();
+    let file = authority.ca().display().to_string();
     let name = "proxies::connect_proxy_is_used_and_failures_name_it";
     let ask = async |proxy: &str, exempt: &str| {
         let variables = [("AUTHORITY", &*file), ("HTTPS_PROXY", proxy), ("NO_PROXY", exempt)];
@@ -151,18 +153,18 @@ async fn mirror_tunnels_use_proxy_unless_exempt() {
         [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]
     {
         let dir = tempfile::tempdir().unwrap();
-        let mut program = daemon::program();
+        let mut program = node::program();
         program.env_clear().env("HTTPS_PROXY", proxy).env("NO_PROXY", exempt);
         program.args((*proxy == own).then_some(["--listen", &own]).into_iter().flatten());
-        let mirror = Daemon::start_as(program, &daemon::config(dir.path(), "registry.test"));
-        let mut stream = TcpStream::connect(&mirror.address).await.unwrap();
+        let mirror = Mirror::start(program, dir.path(), &node::config("registry.test")).unwrap();
+        let mut stream = TcpStream::connect(&mirror.listen).await.unwrap();
         stream.write_all(b"CONNECT registry.test:443 HTTP/1.1\r\nHost: registry.test\r\n\r\n").await.unwrap();
         let mut answer = vec![0; 12];
         stream.read_exact(&mut answer).await.unwrap();
         let is_open = answer.ends_with(b"200");
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
         while !answer.ends_with(b"hello") && stream.read_buf(&mut answer).await.is_ok_and(|bytes| bytes > 0) {}
-        mirror.end(nix::sys::signal::Signal::SIGKILL);
+        drop(mirror);
         assert_eq!((is_open, answer.ends_with(b"hello"), tunnels.load(SeqCst)), (is_proxied, is_proxied, 1));
     }
 }

@@ -25,17 +25,6 @@ pub(crate) fn with_deadline(millis: u64) -> RouteOptions {
     RouteOptions { deadline: Duration::from_millis(millis), ..options() }
 }
 
-/// Reads from a healthy source through a route with a short deadline, which a slow machine may miss.
-pub(crate) async fn read_in_time(route: &Route) -> bytes::Bytes {
-    for _ in 0..30 {
-        match read(route).await {
-            Err(SourceError::Deadline { .. }) => {}
-            done => return done.unwrap(),
-        }
-    }
-    panic!("the route does not recover");
-}
-
 pub(crate) fn route(origin: &str, mirrors: Value, options: RouteOptions) -> Route {
     let table = json!({"scheme": "http", "host": origin, "repo": "a/b", "mirrors": mirrors});
     Route::open(&Config::from_parts("registry", table).unwrap(), options).unwrap()

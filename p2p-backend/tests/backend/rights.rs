@@ -9,12 +9,12 @@ use std::net::TcpStream;
 use std::sync::atomic::Ordering::SeqCst;
 
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::{MockRegistry, blob_path, digest};
 
 use self::origins::{COMMIT, DIGEST, MANIFEST, MARK, OWNER, Origin, Origins};
 use crate::any_registry::isolated_at;
 use crate::node::{Node, ask};
-use crate::registry::{Registry, blob, random_bytes};
-use crate::server::{Reply, Server, digest};
+use crate::server::{Reply, Server, random_bytes};
 
 const CALLERS: [&str; 3] = [OWNER, "Authorization: Bearer other\r\n", ""];
 
@@ -203,8 +203,8 @@ async fn no_order_of_steps_opens_private_bytes() {
 async fn crowd_behind_redirects_reads_once() {
     let content = random_bytes(24_500_000);
     for repository in ["public", "private"] {
-        let store = Registry::start(content.clone());
-        let target = format!("http://{}/signed", store.name);
+        let store = MockRegistry::with_blob(&content);
+        let target = store.url() + &blob_path("signed", &content);
         let front = Server::start(move |seen| match seen.header("authorization") {
             "" if repository == "private" => Reply::new(401),
             _ => Reply::new(307).header("Location", &target),
@@ -214,13 +214,13 @@ async fn crowd_behind_redirects_reads_once() {
         let first = start(&[]);
         let nodes = [start(&[&first]), start(&[&first]), first];
         nodes.iter().for_each(|node| node.wait_for_members(3));
-        let path = blob(repository, &content);
+        let path = blob_path(repository, &content);
         std::thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| assert!(node.get_as(&path, &format!("Bearer {}", node.listen)).1 == *content));
             }
         });
-        let sent = store.sent.load(SeqCst);
+        let sent = store.sent();
         assert!(sent <= content.len() * 105 / 100, "{repository}: the store sent {sent} bytes");
     }
 }

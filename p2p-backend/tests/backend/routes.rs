@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nydus_backend::memory::{Fault, Memory};
 use nydus_backend::{Avoid, Config, Route, RouteOptions, SourceError, Urgency};
+use nydus_test_support::wait;
 use serde_json::json;
 
 use crate::reader::{blob, expected, good, options, read, route, with_deadline};
@@ -80,14 +81,8 @@ async fn silent_mirror_is_skipped_until_healthy() {
     }
     assert_eq!(mirror.count("/blobs/"), 1);
     wedged.store(false, SeqCst);
-    for _ in 0..200 {
-        let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
-        if served.from_mirror {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("the mirror was never asked again");
+    let is_back = async || route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap().from_mirror;
+    wait::until_async("a read from the mirror", is_back).await.unwrap();
 }
 
 #[tokio::test]
@@ -103,14 +98,11 @@ async fn refusing_mirror_is_skipped_after_limit() {
     assert_eq!((counts.reads, counts.errors), (6, 2));
     // The mirror starts, and a probe finds it.
     let mirror = Server::start_at(unused_address, good).await;
-    for _ in 0..200 {
+    let is_back = async || {
         read(&route).await.unwrap();
-        if mirror.count("/blobs/") > 0 {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("the mirror was never asked again");
+        mirror.count("/blobs/") > 0
+    };
+    wait::until_async("a read from the mirror", is_back).await.unwrap();
 }
 
 #[tokio::test]
@@ -133,6 +125,7 @@ async fn mirror_is_tried_without_token_during_outage() {
     read(&route).await.unwrap();
     away.store(true, SeqCst);
     let place = service.stop().await;
+    // Time is the subject: the token expires.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     read(&route).await.unwrap();
     read(&of("dTpw")).await.unwrap();

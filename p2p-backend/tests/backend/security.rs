@@ -3,17 +3,17 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use nydus_test_support::needs;
+use nydus_test_support::registry::{blob_path, digest};
 
 use crate::child;
 use crate::node::{Node, ask};
-use crate::registry::blob;
-use crate::server::{Reply, Server, digest, sample};
+use crate::server::{Reply, Server, sample};
 
 #[test]
 fn tcp_changes_no_state() {
     let node = Node::start("registry.invalid", 7, &[]);
     let forget = format!("/swarm/forget/{}", digest(&sample(1)));
-    for address in [&node.listen, &node.metrics] {
+    for address in [&node.listen, &node.metrics_listen] {
         for path in ["/preheat", "/cache/prune", "/cache/pin", "/puts", "/store/blobs", "/", "/status.json", &forget] {
             for method in ["POST", "PUT", "DELETE"] {
                 let (status, _) = ask(address, method, path, "Content-Length: 0\r\n").unwrap();
@@ -71,9 +71,11 @@ async fn redirects_never_reach_loopback() {
         ),
     );
     for (index, place) in places.iter().enumerate() {
-        for path in
-            [first_link(&node, &index.to_string()), format!("/files/s/{index}"), blob(&index.to_string(), &sample(100))]
-        {
+        for path in [
+            first_link(&node, &index.to_string()),
+            format!("/files/s/{index}"),
+            blob_path(&index.to_string(), &sample(100)),
+        ] {
             let (status, body) = node.get(&path);
             let said = String::from_utf8_lossy(&body);
             assert!(

@@ -1,4 +1,4 @@
-//! A minimal HTTP/1.1 server that can violate the protocol.
+//! An HTTP/1.1 server whose every answer a test scripts, and which can violate the protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nydus_backend::http::Timeouts;
+use nydus_backend::http::{Timeouts, Tls};
 use nydus_backend::registry::{Client, ClientOptions, Scheme};
-use sha2::Digest as _;
+use nydus_test_support::authority::Authority;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -210,8 +210,14 @@ pub(crate) fn client(host: &str, options: ClientOptions) -> Client {
     Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..options }).unwrap()
 }
 
-pub(crate) fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(sha2::Sha256::digest(bytes)))
+/// Returns client settings that trust the CA.
+pub(crate) fn trusting(authority: &Authority) -> Tls {
+    Tls { ca_cert_files: vec![authority.ca()], ..Tls::default() }
+}
+
+/// Returns bytes without a period.
+pub(crate) fn random_bytes(size: u32) -> Arc<Vec<u8>> {
+    Arc::new((0..size).flat_map(|at| at.wrapping_mul(2_654_435_761).to_be_bytes()).take(size as usize).collect())
 }
 
 /// Returns bytes that differ from their neighbours.

@@ -92,7 +92,7 @@ fn cluster(sources: &[String]) -> Vec<Node> {
 }
 
 fn pid(node: &Node) -> u32 {
-    node.child.as_ref().unwrap().id()
+    node.pid().as_raw() as u32
 }
 
 fn url(node: &Node, path: &str) -> String {

@@ -2,22 +2,34 @@
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use nydus_backend::overview::{Blob, Peer, Status};
+use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
 
-use crate::node::{Node, ask, cluster, cluster_with, until};
-use crate::registry::{Mode, Registry, Request, TOKEN, blob, random_bytes};
+use crate::node::{Node, ask, cluster, cluster_with};
+use crate::server::random_bytes;
+
+/// The `Authorization` that a private registry requires.
+const TOKEN: &str = "Bearer only-the-callers-have-it";
+
+/// Returns the method and the `Authorization` of each request since the last call.
+fn shown(registry: &MockRegistry) -> Vec<[String; 2]> {
+    registry
+        .take_requests()
+        .iter()
+        .map(|request| [&request.method, request.header("authorization")].map(str::to_owned))
+        .collect()
+}
 
 #[test]
 fn simultaneous_nodes_fetch_blob_once() {
     let content = random_bytes(24_500_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let first = Node::start(&registry.name, 7, &[]);
-    let nodes = [Node::start(&registry.name, 7, &[&first]), Node::start(&registry.name, 7, &[&first]), first];
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let first = Node::start(&registry.host, 7, &[]);
+    let nodes = [Node::start(&registry.host, 7, &[&first]), Node::start(&registry.host, 7, &[&first]), first];
     for node in &nodes {
         node.wait_for_members(3);
     }
@@ -30,21 +42,21 @@ fn simultaneous_nodes_fetch_blob_once() {
             });
         }
     });
-    let sent = registry.sent.load(Ordering::SeqCst);
+    let sent = registry.sent();
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     let from_peers: u64 = nodes.iter().map(Node::peer_bytes).sum();
     assert!(from_peers as usize >= content.len() * 19 / 10, "{from_peers} bytes came from peers");
     // Each node verifies the whole blob, and reports that in its log and its status.
     for node in &nodes {
-        until(node.dir.path(), || node.log().contains("blob finished").then_some(()));
-        let (code, status) = ask(&node.metrics, "GET", "/swarm/status", "").unwrap();
+        node.wait_for_log(&["blob finished"]);
+        let (code, status) = ask(&node.metrics_listen, "GET", "/swarm/status", "").unwrap();
         let status: Status = serde_json::from_slice(&status).unwrap();
         assert_eq!((code, status.members, status.standing.as_str()), (200, 3, "ready"));
         assert_eq!(status.registry_bytes + status.peer_bytes, content.len() as u64);
-        let (_, peers) = ask(&node.metrics, "GET", "/swarm/peers", "").unwrap();
+        let (_, peers) = ask(&node.metrics_listen, "GET", "/swarm/peers", "").unwrap();
         let peers: Vec<Peer> = serde_json::from_slice(&peers).unwrap();
         assert_eq!(peers.iter().filter(|peer| peer.own).map(|peer| &peer.peer).collect::<Vec<_>>(), [&status.peer]);
-        let (_, blobs) = ask(&node.metrics, "GET", "/swarm/blobs", "").unwrap();
+        let (_, blobs) = ask(&node.metrics_listen, "GET", "/swarm/blobs", "").unwrap();
         let blobs: Vec<Blob> = serde_json::from_slice(&blobs).unwrap();
         assert!(blobs[0].proved && blobs[0].stored_bytes == content.len() as u64);
     }
@@ -53,12 +65,15 @@ fn simultaneous_nodes_fetch_blob_once() {
 #[test]
 fn unranged_blob_leaves_registry_once() {
     let content = random_bytes(60_000_000);
-    let path = blob("some/repo", &content);
+    let path = blob_path("some/repo", &content);
     for (says_size, private, at_once) in
         [(true, false, true), (false, false, true), (false, true, true), (false, true, false)]
     {
-        let registry = Registry::start(content.clone());
-        registry.set(Mode::NoRanges { says_size, private });
+        let registry = MockRegistry::with_blob(&content);
+        registry.set(if says_size { Mode::NoRanges } else { Mode::NoLength });
+        if private {
+            registry.only(ANY, TOKEN);
+        }
         let nodes = cluster(&registry, 3);
         let read = |node: &Node| {
             let (status, bytes) = if private { node.get_as(&path, TOKEN) } else { node.get(&path) };
@@ -75,9 +90,9 @@ fn unranged_blob_leaves_registry_once() {
         });
         // An unauthorized caller gets no cached bytes.
         assert!(!private || nodes.iter().all(|node| node.get(&path).0 == 401));
-        assert_eq!(registry.sent_whole.load(Ordering::SeqCst), 1, "says a size: {says_size}, private: {private}");
+        assert_eq!(registry.finished_bodies(), 1, "says a size: {says_size}, private: {private}");
         // Responses that were dropped at once have sent some bytes too.
-        let sent = registry.sent.load(Ordering::SeqCst);
+        let sent = registry.sent();
         assert!(sent <= content.len() * 3 / 2, "the registry sent {sent} bytes of {}", content.len());
     }
 }
@@ -85,10 +100,10 @@ fn unranged_blob_leaves_registry_once() {
 #[test]
 fn killed_node_fails_no_other_read() {
     let content = random_bytes(60_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let mut nodes = cluster(&registry, 4);
-    registry.set(Mode::Slow(200_000, 20));
+    registry.set(Mode::Throttled(Duration::from_millis(6)));
     let mut victim = nodes.pop().unwrap();
     let (victims, others) = (victim.listen.clone(), &nodes);
     std::thread::scope(|scope| {
@@ -103,9 +118,7 @@ fn killed_node_fails_no_other_read() {
                 assert!(bytes == *content, "{} bytes, and not the right ones", bytes.len());
             });
         }
-        while registry.sent.load(Ordering::SeqCst) < content.len() / 3 {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        victim.until("a third of the blob", || registry.sent() >= content.len() / 3).unwrap();
         victim.kill(Signal::SIGKILL);
     });
     // What the victim had begun to read may have died with it.
@@ -114,7 +127,7 @@ fn killed_node_fails_no_other_read() {
         Some(end.split(' ').next()?.parse::<usize>().ok()? - start.parse::<usize>().ok()?)
     };
     let lost = victim.log().lines().filter_map(pieces).sum::<usize>() << 20;
-    let sent = registry.sent.load(Ordering::SeqCst);
+    let sent = registry.sent();
     assert!(
         sent <= content.len() * 105 / 100 + lost,
         "the registry sent {sent} bytes of {}, {lost} to the victim",
@@ -125,9 +138,9 @@ fn killed_node_fails_no_other_read() {
 #[test]
 fn caller_token_authorizes_only_its_caller() {
     let content = random_bytes(9_000_000);
-    let path = blob("secret/repo", &content);
-    let registry = Registry::start(content.clone());
-    registry.set(Mode::Private);
+    let path = blob_path("secret/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    registry.only(ANY, TOKEN);
     let nodes = cluster(&registry, 3);
     for token in ["Bearer wrong", "Basic b25seS10aGU="] {
         let (status, body) = nodes[1].get_as(&path, token);
@@ -138,7 +151,7 @@ fn caller_token_authorizes_only_its_caller() {
             scope.spawn(|| assert!(node.get_as(&path, TOKEN) == (200, content.to_vec())));
         }
     });
-    let sent = registry.sent.load(Ordering::SeqCst);
+    let sent = registry.sent();
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     // The blob is cached now, for authorized callers only.
     for node in &nodes {
@@ -148,7 +161,7 @@ fn caller_token_authorizes_only_its_caller() {
             assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|logged| logged == part)));
         }
         // The same digest in another repository needs its own authorization.
-        assert_eq!(node.get_as(&blob("own/repo", &content), "Bearer wrong").0, 401);
+        assert_eq!(node.get_as(&blob_path("own/repo", &content), "Bearer wrong").0, 401);
         assert!(!node.log().contains("only-the-callers-have-it"), "a token is in a log");
     }
 }
@@ -156,31 +169,31 @@ fn caller_token_authorizes_only_its_caller() {
 #[test]
 fn miss_fetches_and_authorizes_in_one_request() {
     let content = random_bytes(3_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let node = Node::start(&registry.name, 7, &[]);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     let part = |token: &str| {
         let headers = format!("Range: bytes=0-999999\r\n{token}");
         ask(&node.listen, "GET", &path, &headers).unwrap()
     };
-    registry.set(Mode::Private);
+    registry.only(ANY, TOKEN);
     assert_eq!(part("Authorization: Bearer wrong\r\n").0, 401);
-    assert_eq!(registry.requests(), [Request { head: false, shown: "Bearer wrong".into() }]);
+    assert_eq!(shown(&registry), [["GET", "Bearer wrong"]]);
     let (status, bytes) = part(&format!("Authorization: {TOKEN}\r\n"));
     assert!(status == 206 && bytes == content[..1_000_000]);
-    assert_eq!(registry.requests(), [Request { head: false, shown: TOKEN.into() }]);
+    assert_eq!(shown(&registry), [["GET", TOKEN]]);
     // The grant is cached, for this caller only.
     assert_eq!(part(&format!("Authorization: {TOKEN}\r\n")).0, 206);
-    assert_eq!(registry.requests(), []);
+    assert_eq!(registry.take_requests(), []);
     assert_eq!(part("").0, 401);
 }
 
 #[test]
 fn peer_bytes_wait_for_parallel_authorization() {
     let content = random_bytes(41_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let mut nodes = cluster(&registry, 2);
     let mut reader = nodes.pop().unwrap();
     assert!(nodes[0].get_as(&path, TOKEN) == (200, content.to_vec()));
@@ -195,22 +208,22 @@ fn peer_bytes_wait_for_parallel_authorization() {
     reader.run();
     nodes[0].wait_for_members(2);
     reader.wait_for_members(2);
-    let sent = registry.sent.load(Ordering::SeqCst);
+    let sent = registry.sent();
     // The other node's grant does not apply to another repository.
-    let path = blob("other/repo", &content);
+    let path = blob_path("other/repo", &content);
+    registry.only(ANY, TOKEN);
     for (token, may) in [("Bearer wrong", false), (TOKEN, true)] {
-        registry.set(Mode::DelayedHead);
+        registry.set(Mode::StallHead);
         let logged = reader.log().len();
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| {
                 let headers = format!("Range: bytes={}-{}\r\nAuthorization: {token}\r\n", at + 100, at + 2_000_000);
                 ask(&reader.listen, "GET", &path, &headers).unwrap()
             });
-            until(reader.dir.path(), || {
-                reader.log()[logged..].contains("piece held until its caller is authorized").then_some(())
-            });
+            let is_held = || reader.log()[logged..].contains("piece held until its caller is authorized");
+            reader.until("a piece from the peer", is_held).unwrap();
             assert!(!reading.is_finished(), "this caller is not authorized yet");
-            registry.set(Mode::Private);
+            registry.set(Mode::Plain);
             let (status, bytes) = reading.join().unwrap();
             if may {
                 assert!(status == 206 && bytes == content[at + 100..=at + 2_000_000], "{status}");
@@ -221,30 +234,32 @@ fn peer_bytes_wait_for_parallel_authorization() {
         });
     }
     assert!(reader.peer_bytes() > 0);
-    assert_eq!(registry.sent.load(Ordering::SeqCst), sent, "a member has it");
+    assert_eq!(registry.sent(), sent, "a member has it");
 }
 
 #[test]
 fn token_goes_only_to_its_own_registry() {
     let content = random_bytes(9_000_000);
-    let path = blob("some/repo", &content);
-    let (open, private) = (Registry::start(content.clone()), Registry::start(content.clone()));
-    private.set(Mode::Private);
-    let mut node = Node::start(&open.name, 7, &[]);
-    node.configure("[swarm]", &format!("[[registry]]\nname = {0:?}\nurl = \"http://{0}\"\n[swarm]", private.name));
+    let path = blob_path("some/repo", &content);
+    let open = MockRegistry::with_blob(&content);
+    let private = MockRegistry::with_blob(&content);
+    private.only(ANY, TOKEN);
+    let mut node = Node::start(&open.host, 7, &[]);
+    node.configure("[swarm]", &format!("[[registry]]\nname = {0:?}\nurl = \"http://{0}\"\n[swarm]", private.host));
     assert_eq!(ask(&node.listen, "GET", &path, "Range: bytes=0-99\r\n").unwrap().0, 206);
-    let headers = format!("X-Dragonfly-Registry: {}\r\nAuthorization: {TOKEN}\r\n", private.name);
+    let headers = format!("X-Dragonfly-Registry: {}\r\nAuthorization: {TOKEN}\r\n", private.host);
     assert!(ask(&node.listen, "GET", &path, &headers).unwrap() == (200, content.to_vec()));
-    assert!(private.requests().iter().any(|request| request.shown == TOKEN));
-    let shown: Vec<Request> = open.requests().into_iter().filter(|request| !request.shown.is_empty()).collect();
+    assert!(private.take_requests().iter().any(|request| request.header("authorization") == TOKEN));
+    let shown: Vec<_> =
+        open.take_requests().into_iter().filter(|request| !request.header("authorization").is_empty()).collect();
     assert_eq!(shown, []);
 }
 
 #[test]
 fn cached_blob_survives_registry_outage() {
     let content = random_bytes(12_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let mut nodes = cluster(&registry, 3);
     // The callers were authorized while the registry was up.
     for node in &nodes {
@@ -267,8 +282,8 @@ fn cached_blob_survives_registry_outage() {
 #[test]
 fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     let content = random_bytes(24_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let nodes = cluster(&registry, 3);
     let [reader, others @ ..] = &nodes[..] else { panic!("three nodes") };
     assert!(others[0].get(&path) == (200, content.to_vec()));
@@ -288,11 +303,11 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     assert!(bytes == *content, "wrong bytes reached a reader");
     assert!(reader.metric("nydus_p2p_swarm_quarantines_total") >= 1);
     // A reader that finds a chunk wrong is given the registry's own bytes of these pieces.
-    let before = registry.sent.load(Ordering::SeqCst);
+    let before = registry.sent();
     let headers = "Range: bytes=3000000-5000000\r\nX-Shoal-No-Peer: 1\r\n";
     let (status, part) = ask(&reader.listen, "GET", &path, headers).unwrap();
     assert!(status == 206 && part == content[3_000_000..=5_000_000]);
-    let again = registry.sent.load(Ordering::SeqCst) - before;
+    let again = registry.sent() - before;
     assert!((2_000_000..=4 << 20).contains(&again), "the registry sent {again} bytes again");
     reader.wait_for_log(&["WARN", "peer quarantined", "Bytes"]);
 }
@@ -300,20 +315,20 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
 #[test]
 fn misconfigured_nodes_log_fix_and_read_alone() {
     let content = random_bytes(3_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let first = Node::start(&registry.name, 7, &[]);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let first = Node::start(&registry.host, 7, &[]);
     first.wait_for_members(1);
-    let outsider = Node::start(&registry.name, 8, &[&first]);
+    let outsider = Node::start(&registry.host, 8, &[&first]);
     outsider.wait_for_log(&["WARN", "cluster key mismatch", "cluster_key_file"]);
-    let mut copy = Node::start(&registry.name, 7, &[&first]);
+    let mut copy = Node::start(&registry.host, 7, &[&first]);
     first.wait_for_members(2);
     copy.kill(Signal::SIGKILL);
     std::fs::copy(first.dir.path().join("data/identity"), copy.dir.path().join("data/identity")).unwrap();
     copy.run();
     copy.wait_for_log(&["ERROR", "a data directory was copied", "remove `identity`"]);
     first.wait_for_log(&["ERROR", "a data directory was copied"]);
-    let mut hidden = Node::start(&registry.name, 7, &[]);
+    let mut hidden = Node::start(&registry.host, 7, &[]);
     hidden.configure("seeds = []", &format!("seeds = [{:?}]\nadvertise = \"127.0.0.1:1\"", first.swarm));
     hidden.wait_for_log(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
     for node in [&outsider, &copy, &hidden, &first] {
@@ -333,14 +348,14 @@ fn forget(node: &Node, path: &str) {
 }
 
 fn holds_nothing(node: &Node) -> bool {
-    ask(&node.metrics, "GET", "/swarm/blobs", "").unwrap().1 == b"[]"
+    ask(&node.metrics_listen, "GET", "/swarm/blobs", "").unwrap().1 == b"[]"
 }
 
 #[test]
 fn forgotten_blob_stays_deleted_everywhere() {
     let content = random_bytes(6_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let mut nodes = cluster_with(&registry, 2, "summary = \"1s\"");
     for node in &nodes {
         assert!(node.get(&path) == (200, content.to_vec()));
@@ -348,7 +363,7 @@ fn forgotten_blob_stays_deleted_everywhere() {
     let digest = path.rsplit_once('/').unwrap().1;
     forget(&nodes[0], &path);
     for node in &nodes {
-        until(node.dir.path(), || holds_nothing(node).then_some(()));
+        node.until("an empty cache", || holds_nothing(node)).unwrap();
         let files = std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().flatten();
         let names: Vec<String> = files.map(|file| file.file_name().into_string().unwrap()).collect();
         assert!(!names.iter().any(|name| name.contains(&digest[7..])), "{names:?}");
@@ -364,18 +379,18 @@ fn forgotten_blob_stays_deleted_everywhere() {
 #[test]
 fn rate_limits_are_enforced() {
     let content = random_bytes(9_000_000);
-    let path = blob("some/repo", &content);
+    let path = blob_path("some/repo", &content);
     for (first, second) in
         [("source_rate = \"4MiB\"", ""), ("upload_rate = \"4MiB\"", ""), ("", "download_rate = \"4MiB\"")]
     {
-        let registry = Registry::start(content.clone());
-        let holder = Node::start_with(&registry.name, 7, &[], first);
+        let registry = MockRegistry::with_blob(&content);
+        let holder = Node::start_with(&registry.host, 7, &[], first);
         holder.wait_for_members(1);
         let begin = Instant::now();
         assert!(holder.get(&path) == (200, content.to_vec()));
         let mut took = begin.elapsed();
         if !first.contains("source") {
-            let reader = Node::start_with(&registry.name, 7, &[&holder], second);
+            let reader = Node::start_with(&registry.host, 7, &[&holder], second);
             holder.wait_for_members(2);
             reader.wait_for_members(2);
             let begin = Instant::now();
@@ -393,19 +408,19 @@ fn rate_limits_are_enforced() {
 #[test]
 fn summaries_stay_in_zone_and_forget_crosses() {
     let content = random_bytes(6_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
     let mut nodes: Vec<Node> = Vec::new();
     for zone in ["east", "west", "east", "west"] {
         let keys = format!("zone = {zone:?}\ngossip_members = 3\nsummary = \"1s\"");
-        nodes.push(Node::start_with(&registry.name, 7, &nodes.first().into_iter().collect::<Vec<_>>(), &keys));
+        nodes.push(Node::start_with(&registry.host, 7, &nodes.first().into_iter().collect::<Vec<_>>(), &keys));
     }
     nodes.iter().for_each(|node| node.wait_for_members(4));
     for node in &nodes {
         assert!(node.get(&path) == (200, content.to_vec()));
     }
     let peer = |node: &Node| -> String {
-        let (_, status) = ask(&node.metrics, "GET", "/swarm/status", "").unwrap();
+        let (_, status) = ask(&node.metrics_listen, "GET", "/swarm/status", "").unwrap();
         serde_json::from_slice::<Status>(&status).unwrap().peer
     };
     let peers: Vec<String> = nodes.iter().map(peer).collect();
@@ -414,20 +429,20 @@ fn summaries_stay_in_zone_and_forget_crosses() {
         log.lines().any(|line| line.contains("summary received") && line.contains(&peers[other]))
     };
     for (one, other) in [(0, 2), (2, 0), (1, 3), (3, 1)] {
-        until(nodes[one].dir.path(), || hears(one, other).then_some(()));
+        nodes[one].until("a summary", || hears(one, other)).unwrap();
     }
     for (one, other) in [(0, 1), (0, 3), (1, 0), (1, 2), (2, 1), (2, 3), (3, 0), (3, 2)] {
         assert!(!hears(one, other), "node {one} hears of another zone");
     }
     forget(&nodes[0], &path);
     for node in &nodes {
-        until(node.dir.path(), || holds_nothing(node).then_some(()));
+        node.until("an empty cache", || holds_nothing(node)).unwrap();
     }
 }
 
 #[test]
 fn peer_restart_causes_no_warning() {
-    let registry = Registry::start(random_bytes(1000));
+    let registry = MockRegistry::with_blob(&random_bytes(1000));
     let mut nodes = cluster(&registry, 2);
     let before = nodes[0].log().len();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
@@ -443,15 +458,15 @@ fn peer_restart_causes_no_warning() {
 #[test]
 fn restarted_node_serves_cache_to_peers() {
     let content = random_bytes(3_000_000);
-    let path = blob("some/repo", &content);
-    let registry = Registry::start(content.clone());
-    let mut holder = Node::start(&registry.name, 7, &[]);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let mut holder = Node::start(&registry.host, 7, &[]);
     holder.wait_for_members(1);
     assert!(holder.get(&path) == (200, content.to_vec()));
     holder.wait_for_log(&["blob finished"]);
     holder.kill(Signal::SIGTERM);
     holder.run();
-    let reader = Node::start(&registry.name, 7, &[&holder]);
+    let reader = Node::start(&registry.host, 7, &[&holder]);
     holder.wait_for_members(2);
     reader.wait_for_members(2);
     // Authorization needs the registry; afterwards the holder is the only source.

@@ -1,20 +1,15 @@
 //! Registries with a private CA, and protection against downgrades to HTTP.
 
-use std::path::Path;
-
 use nydus_backend::Credential;
 use nydus_backend::http::{HttpError, Tls};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::authority::Authority;
+use nydus_test_support::registry::digest;
 
-use crate::authority::Authority;
-use crate::server::{Reply, Server, digest, long_timeouts, sample};
+use crate::server::{Reply, Server, long_timeouts, sample, trusting};
 
 fn options(scheme: Scheme, tls: Tls) -> ClientOptions {
     ClientOptions { scheme, tls, timeouts: long_timeouts(), ..ClientOptions::default() }
-}
-
-fn trusting(file: &Path) -> Tls {
-    Tls { ca_cert_files: vec![file.to_owned()], ..Tls::default() }
 }
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
@@ -23,13 +18,13 @@ async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, Regist
 
 #[tokio::test]
 async fn private_ca_is_trusted_only_if_configured() {
-    let (Some(authority), Some(other)) = (Authority::new(), Authority::new()) else { return };
+    let (Some(authority), Some(other)) = (Authority::temporary(), Authority::temporary()) else { return };
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
-    let host = authority.wrap(inner.address).await;
+    let host = authority.wrap(inner.address).await.unwrap();
     for scheme in [Scheme::Https, Scheme::Auto] {
-        read(&host, options(scheme, trusting(&authority.file("ca.pem")))).await.unwrap();
+        read(&host, options(scheme, trusting(&authority))).await.unwrap();
         read(&host, options(scheme, Tls { skip_verify: true, ..Tls::default() })).await.unwrap();
-        for tls in [trusting(&other.file("ca.pem")), Tls::default()] {
+        for tls in [trusting(&other), Tls::default()] {
             let error = read(&host, options(scheme, tls)).await.unwrap_err();
             assert!(matches!(error, RegistryError::Http(HttpError::Untrusted { .. })), "{error:?}");
             assert!(error.to_string().contains(&host) && !error.is_transient(), "{error}");

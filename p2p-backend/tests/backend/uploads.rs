@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use nydus_backend::registry::Mounted;
+use nydus_test_support::registry::digest;
 
-use crate::server::{Framing, Reply, Seen, Server, digest, sample};
+use crate::server::{Framing, Reply, Seen, Server, sample};
 
 /// A registry with upload sessions, whose addresses are relative, have a query and change with every step.
 #[derive(Default)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foca::{Codec as _, Message, PostcardCodec};
+use nydus_test_support::wait;
 use tokio::net::UdpSocket;
 
 use super::super::identity::Identity;
@@ -25,9 +26,7 @@ async fn node(seed: u8, key: u8) -> (Members, Member) {
 }
 
 async fn until(members: &Members, what: impl Fn(&Table) -> bool) {
-    let mut watch = members.watch();
-    let waiting = watch.wait_for(|table| what(table));
-    tokio::time::timeout(Duration::from_secs(20), waiting).await.expect("in time").unwrap();
+    wait::until_async("a change of the members", async || what(&members.table())).await.unwrap();
 }
 
 #[tokio::test]
@@ -55,7 +54,7 @@ async fn membership_changes_reach_all_members() {
     until(&ann, |table| table.iter().all(|member| member.peer() != bobs.peer())).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_with_other_key_is_ignored() {
     let (ann, _) = node(1, 7).await;
     let (eve, _) = node(2, 8).await;
@@ -63,7 +62,7 @@ async fn node_with_other_key_is_ignored() {
     for other in eve.apply(&list).await.unwrap() {
         eve.announce(other).await;
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    pass(1, || {}).await;
     assert_eq!(ann.table().len(), 1);
 }
 
@@ -175,7 +174,7 @@ fn forged(numbers: std::ops::Range<u16>) -> Vec<Member> {
     numbers.map(|number| Member::new(peer(number), ([127, 0, 0, 1], 1).into(), "a", 1, 1)).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn forged_members_are_bounded_and_displace_none() {
     let (ann, anns) = node(1, 7).await;
     let (bob, bobs) = node(2, 7).await;
@@ -190,7 +189,7 @@ async fn forged_members_are_bounded_and_displace_none() {
     ann.add_direct(eves.peer(), &write_list([eves.clone()])).await;
     eve.apply(&write_list(forged(1000..1040))).await.unwrap();
     eve.announce(anns).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    pass(3, || {}).await;
     let there = |table: &Table, peer: Peer| table.iter().any(|member| member.peer() == peer);
     let table = ann.table();
     assert!(table.len() <= CAPACITY - CAPACITY / 4 + 2, "{} members", table.len());

@@ -1,14 +1,14 @@
-//! Bodies of origins that drip or have no end.
+//! Bodies of origins that drip or have no end. Time is the subject: how long such a body is read.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 
 use super::*;
 
 const ABANDON_AFTER: Duration = Duration::from_millis(300);
+const BEFORE_OTHER_TIMEOUTS: Duration = Duration::from_secs(25);
 const PAUSE: Duration = Duration::from_millis(10);
 /// They take several times the limit, and more than one round of the upkeep.
 const DRIPS: usize = 150;
@@ -24,9 +24,9 @@ enum Framing {
 /// Sends each body byte by byte.
 #[derive(Default)]
 struct Dripping {
-    open: watch::Sender<usize>,
+    open: AtomicUsize,
     /// The most bytes that one body has got to.
-    longest: watch::Sender<usize>,
+    longest: AtomicUsize,
     requests: AtomicUsize,
 }
 
@@ -47,14 +47,14 @@ impl Dripping {
         stream.write_all(format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
         if head.starts_with("GET") {
             self.requests.fetch_add(1, SeqCst);
-            self.open.send_modify(|open| *open += 1);
+            self.open.fetch_add(1, SeqCst);
             let mut sent = 0;
             while stream.write_all(b"x").await.is_ok() {
                 sent += 1;
-                self.longest.send_modify(|longest| *longest = sent.max(*longest));
+                self.longest.fetch_max(sent, SeqCst);
                 tokio::time::sleep(PAUSE).await;
             }
-            self.open.send_modify(|open| *open -= 1);
+            self.open.fetch_sub(1, SeqCst);
         }
         Ok(())
     }
@@ -76,25 +76,26 @@ async fn ends_only_without_caller(framing: Framing, path: &str, headers: &str) {
     let mut extra = ExtraConfig::parse(&source, Path::new("test")).unwrap();
     extra.file.abandon_after = ABANDON_AFTER;
     let node = Node::with_extra(config(dir.path(), &[], &registry), extra, name).await;
-    let until = async |count: &watch::Sender<usize>, holds: fn(&usize) -> bool, fault: &str| {
-        let is_met = tokio::time::timeout(Duration::from_secs(25), count.subscribe().wait_for(holds)).await.is_ok();
-        assert!(is_met, "{framing:?} {path} {headers:?}: {fault}");
-    };
+    let case = format!("{framing:?} {path} {headers:?}");
 
     let mut caller = TcpStream::connect(node.at).await.unwrap();
     caller.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n").as_bytes()).await.unwrap();
-    until(&origin.longest, |bytes| *bytes >= DRIPS, "given up while its caller waits").await;
+    wait::until_async("a body that lasts while its caller waits", async || origin.longest.load(SeqCst) >= DRIPS)
+        .await
+        .expect(&case);
     drop(caller);
-    until(&origin.open, |open| *open == 0, "still read without a caller").await;
+    let left = Instant::now();
+    wait::until_async("the end of a body without a caller", async || origin.open.load(SeqCst) == 0).await.expect(&case);
+    assert!(left.elapsed() < BEFORE_OTHER_TIMEOUTS, "{case}: still read without a caller");
     let requests = origin.requests.load(SeqCst);
     tokio::time::sleep(ABANDON_AFTER).await;
-    assert_eq!(origin.requests.load(SeqCst), requests, "{framing:?} {path} {headers:?}: requested again");
+    assert_eq!(origin.requests.load(SeqCst), requests, "{case}: requested again");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dripping_bodies_end_only_without_caller() {
-    let blob = format!("/v2/a/blobs/{}", origin::sha256(b"dripping"));
+    let blob = format!("/v2/a/blobs/{}", digest(b"dripping"));
     let cases = [
         (Framing::Range, &*blob, ""),
         (Framing::Range, &blob, "Range: bytes=0-9999\r\nX-Dragonfly-Prefetch: true\r\n"),

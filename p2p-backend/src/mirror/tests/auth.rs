@@ -1,16 +1,11 @@
 //! Authorization of callers.
 
-use std::sync::atomic::Ordering;
-
-use axum::extract::Request;
-
-use super::origin::{CHALLENGE, Mode};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_private_blob_needs_authorization() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 10);
     let path = origin.blob("private/x", &content);
     let digest = path.rsplit('/').next().unwrap();
@@ -20,7 +15,7 @@ async fn cached_private_blob_needs_authorization() {
 
     let (status, headers, _) = send(node.get(&path)).await;
     assert_eq!(status, 401);
-    assert_eq!(headers["www-authenticate"], CHALLENGE, "the challenge is passed on as it is");
+    assert_eq!(headers["www-authenticate"], origin.challenge("private/x"), "the challenge is passed on as it is");
     assert!(!headers.contains_key("x-dragonfly-error-type"), "it is the registry's answer, not our trouble");
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
@@ -56,10 +51,10 @@ async fn cached_private_blob_needs_authorization() {
     }
     assert_eq!(node.metric("nydus_p2p_served_bytes_total").await, served, "not a byte went out");
 
-    let sent = origin.sent.load(Ordering::SeqCst);
+    let sent = origin.sent();
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
-    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "an authorized caller is served from the cache");
+    assert_eq!(origin.sent(), sent, "an authorized caller is served from the cache");
 
     origin.set(Mode::Status(503));
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
@@ -75,25 +70,26 @@ async fn cached_private_blob_needs_authorization() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redirect_is_followed_to_authorize() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, elsewhere) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let elsewhere = MockRegistry::start();
     let content = random_bytes(2 * MIB, 12);
     let path = origin.blob("private/x", &content);
     elsewhere.blob("private/x", &content);
-    origin.set(Mode::Redirect(format!("http://{}", elsewhere.address)));
+    origin.set(Mode::Redirect(elsewhere.url()));
     let node = Node::start(dir.path(), &origin, "").await;
     let read = async |caller: &str| {
         origin.only("private/x", caller);
         let (status, _, body) = send(node.get(&path).header("Authorization", caller)).await;
         assert!(status == 200 && body == content);
-        (origin.seen().len(), elsewhere.seen().len())
+        (origin.requests().len(), elsewhere.requests().len())
     };
     let before = read("Bearer one").await;
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     assert_eq!(read("Bearer two").await, (before.0 + 2, before.1 + 1), "HEAD, and the GET of one byte");
     assert_eq!(read("Bearer three").await, (before.0 + 3, before.1 + 2), "HEAD is known to be redirected");
 
-    let empty = Origin::start().await;
-    origin.set(Mode::Redirect(format!("http://{}", empty.address)));
+    let empty = MockRegistry::start();
+    origin.set(Mode::Redirect(empty.url()));
     origin.only("private/x", "Bearer four");
     assert_eq!(send(node.get(&path).header("Authorization", "Bearer four")).await.0, 404);
 }
@@ -101,32 +97,38 @@ async fn redirect_is_followed_to_authorize() {
 #[tokio::test(flavor = "multi_thread")]
 async fn public_blob_needs_no_second_check() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("open", b"for all");
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(node.whole(&path).await, b"for all");
-    let before = origin.seen().len();
+    let before = origin.requests().len();
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer anything")).await;
     assert_eq!((status, &body[..]), (200, &b"for all"[..]));
-    assert_eq!(origin.seen().len(), before);
+    assert_eq!(origin.requests().len(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_goes_only_to_its_registry() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, other) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let other = MockRegistry::start();
     let content = random_bytes(3 * MIB, 11);
     let path = origin.blob("private", &content);
     other.blob("private", &content);
     origin.only("private", "Bearer good");
-    origin.set(Mode::Redirect(format!("http://{}", other.address)));
+    origin.set(Mode::Redirect(other.url()));
     let node = Node::start(dir.path(), &origin, "").await;
     for range in ["bytes=0-9", "bytes=2097152-2097160"] {
         let (status, _, _) = send(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
         assert_eq!(status, 206);
     }
-    assert!(other.seen().iter().all(|seen| seen.authorization.is_none()));
-    assert_eq!(origin.seen().len(), 1, "the second piece was asked where the first was found: {:?}", origin.seen());
+    assert!(other.requests().iter().all(|seen| seen.header("authorization").is_empty()));
+    assert_eq!(
+        origin.requests().len(),
+        1,
+        "the second piece was asked where the first was found: {:?}",
+        origin.requests()
+    );
     // The redirect target expires, so the registry is asked again.
     other.set(Mode::Status(403));
     origin.set(Mode::Plain);
@@ -137,7 +139,7 @@ async fn token_goes_only_to_its_registry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn saved_grants_serve_restart_during_outage() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 12);
     let (private, open) = (origin.blob("private", &content), origin.blob("open", &content));
     origin.only("private", "Bearer good");
@@ -163,7 +165,7 @@ async fn saved_grants_serve_restart_during_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mark_identifies_tokenless_caller_during_outage() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 13);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
@@ -194,7 +196,7 @@ async fn mark_identifies_tokenless_caller_during_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_grant_skips_silent_registry() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("private", b"secret thing");
     origin.only("private", "Bearer good");
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
@@ -204,28 +206,26 @@ async fn stale_grant_skips_silent_registry() {
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
     let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
     origin.set(Mode::Silent);
-    let asked = origin.seen().len();
+    let asked = origin.requests().len();
     for _ in 0..5 {
         assert_eq!(get().await, 206);
     }
-    assert_eq!(origin.seen().len(), asked + 1, "one caller waited for all");
+    assert_eq!(origin.requests().len(), asked + 1, "one caller waited for all");
     // The registry is rechecked periodically, and its answer wins.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
-    while get().await != 401 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async("the next check", async || get().await == 401).await.unwrap();
 }
 
 /// Starts a node with the account `puller` and the password `pass`.
-async fn node_with_account(dir: &Path, origin: &Arc<Origin>) -> Node {
+async fn node_with_account(dir: &Path, origin: &MockRegistry) -> Node {
     let password = dir.join("password");
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
     for registry in &mut config.registries {
         registry.lend = Some(config::Account { username: "puller".into(), password_file: password.clone() });
     }
-    Node::with(config, origin.name()).await
+    Node::with(config, origin.host.clone()).await
 }
 
 /// `puller:pass`.
@@ -234,10 +234,10 @@ const PULLER: &str = "Basic cHVsbGVyOnBhc3M=";
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_account_serves_anonymous_callers() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("private", b"secret thing");
     origin.only("private", PULLER);
-    origin.challenge("Basic realm=\"r\"");
+    origin.ask_for_password();
     let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
     let (status, ..) = send(node.get(&path).header("Authorization", "Basic bad")).await;
@@ -247,33 +247,25 @@ async fn configured_account_serves_anonymous_callers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_account_gets_tokens_others_get_challenge() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let (path, other) = (origin.blob("private", b"secret thing"), origin.blob("closed", b"other thing"));
     origin.only("private", "Bearer lent");
     origin.only("closed", "Bearer theirs");
-    let asked = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let noted = asked.clone();
-    let service = Router::new().fallback(move |request: Request| {
-        let proof = request.headers().get("authorization").map(|value| value.to_str().unwrap().to_owned());
-        noted.lock().unwrap().push((request.uri().to_string(), proof));
-        async { "{\"token\":\"lent\"}" }
-    });
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let challenge = format!("Bearer realm=\"http://{}/t\",service=\"s\"", listener.local_addr().unwrap());
-    tokio::spawn(async move { axum::serve(listener, service).await });
-    origin.challenge(&challenge);
+    origin.issue_token("lent", None);
+    let challenge = origin.challenge("closed");
     let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
-    assert_eq!(*asked.lock().unwrap(), [("/t".to_owned(), Some(PULLER.to_owned()))]);
+    let [asked] = &origin.token_requests()[..] else { panic!("{:?}", origin.token_requests()) };
+    assert_eq!((&*asked.target, asked.header("authorization")), ("/token", PULLER));
     let (status, headers, _) = send(node.get(&other).header("Authorization", "Bearer wrong")).await;
     assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge), "theirs is relayed");
-    assert_eq!(asked.lock().unwrap().len(), 1, "and no token is got in their name");
+    assert_eq!(origin.token_requests().len(), 1, "and no token is got in their name");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn profile_needs_the_right_to_read_its_repository() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let [private, open] =
         ["private/x", "open/z"].map(|repo| origin.blob(repo, b"layer").replace("/blobs/", "/profiles/"));
     origin.only("private/x", "Bearer good");

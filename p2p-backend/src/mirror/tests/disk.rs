@@ -1,7 +1,6 @@
 //! Persistence, eviction and full disks.
 
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
 
 use super::*;
 
@@ -13,7 +12,7 @@ fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_keeps_good_pieces_and_refetches_bad() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(4 * MIB + 9, 20);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -23,7 +22,7 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
     let [data] = &data_files(dir.path())[..] else { panic!("one file per blob") };
 
     for (round, damage) in ["nothing", "a flipped byte", "a torn map", "a stray file"].into_iter().enumerate() {
-        let before = origin.sent.load(Ordering::SeqCst);
+        let before = origin.sent();
         let lost = match round {
             0 => 0,
             1 => {
@@ -44,7 +43,7 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
         };
         let node = Node::start(dir.path(), &origin, "").await;
         assert!(node.whole(&path).await == content, "after {damage}");
-        assert_eq!(origin.sent.load(Ordering::SeqCst) - before, lost as u64, "after {damage}");
+        assert_eq!(origin.sent() - before, lost, "after {damage}");
         if lost > 0 {
             node.until("nydus_p2p_finished_blobs_total", 1).await;
         }
@@ -56,7 +55,7 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_dir_has_one_owner() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
     let error = Mirror::open(config(dir.path(), &[&origin], "")).await.unwrap_err().to_string();
     assert!(error.contains("in use by another nydus-p2p"), "{error}");
@@ -67,7 +66,7 @@ async fn data_dir_has_one_owner() {
 #[tokio::test(flavor = "multi_thread")]
 async fn quota_evicts_least_recently_read_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     // The newcomers have one piece each: pieces that are written together may evict one more than they need.
     let sizes = [6, 6, 6, 1, 1, 1, 1, 1, 1];
     let contents: Vec<Vec<u8>> = (30..).zip(sizes).map(|(seed, size)| random_bytes(size * MIB, seed)).collect();
@@ -82,15 +81,15 @@ async fn quota_evicts_least_recently_read_pieces() {
         cache(number).await;
     }
     assert!(node.whole(&paths[0]).await == contents[0]);
-    let before = origin.sent.load(Ordering::SeqCst);
+    let before = origin.sent();
     for number in 3..sizes.len() {
         cache(number).await;
     }
     assert!(node.metric("nydus_p2p_disk_allocated_bytes").await <= 20 << 20);
     assert!(node.whole(&paths[0]).await == contents[0]);
-    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 6 << 20, "the one that was read again stayed");
+    assert_eq!(origin.sent() - before, 6 << 20, "the one that was read again stayed");
     assert!(node.whole(&paths[1]).await == contents[1]);
-    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 11 << 20, "the oldest one kept only one piece");
+    assert_eq!(origin.sent() - before, 11 << 20, "the oldest one kept only one piece");
     // Each of the five that came back was stored, although each had to evict.
     node.until("nydus_p2p_finished_blobs_total", 10).await;
 }
@@ -99,7 +98,7 @@ async fn quota_evicts_least_recently_read_pieces() {
 async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=4m,nr_inodes=64") else { return };
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
     for seed in [50, 51] {
         let content = random_bytes(9 * MIB + 1, seed);
@@ -112,22 +111,21 @@ async fn full_disk_still_serves() {
     let health = node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap();
     assert_eq!(health.status(), 200, "a full disk is met");
 
-    // Without free inodes, unused blobs are evicted too.
+    // Without free inodes, unused blobs are evicted too. A restart ends the writes that still use them.
+    node.stop().await;
+    let node = Node::start(dir.path(), &origin, "").await;
     let fill = |number: usize| std::fs::File::create(dir.path().join(format!("filler{number}")));
     assert!((0..64).any(|number| fill(number).is_err()));
     let evicted = node.metric("nydus_p2p_evictions_total").await;
     let content = random_bytes(3 * MIB, 52);
     let path = origin.blob("a", &content);
-    // A reader gets its bytes before their write fails and evicts, so the next one may join a piece that is not stored.
-    let mut tries = 0..100;
-    while node.metric("nydus_p2p_finished_blobs_total").await == 0 {
-        assert!(tries.next().is_some(), "the blob is never cached");
-        assert!(node.whole(&path).await == content);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    assert!(node.metric("nydus_p2p_evictions_total").await > evicted);
-    let before = origin.sent.load(Ordering::SeqCst);
+    // One piece makes the room: of several that fail together, those that find nothing left to evict are not stored.
+    assert!(node.part(&path, &format!("bytes=0-{}", MIB - 1)).await.2 == content[..MIB]);
+    wait::until_async("an eviction", async || node.metric("nydus_p2p_evictions_total").await > evicted).await.unwrap();
     assert!(node.whole(&path).await == content);
-    assert_eq!(origin.sent.load(Ordering::SeqCst), before, "all of it was kept");
+    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    let before = origin.sent();
+    assert!(node.whole(&path).await == content);
+    assert_eq!(origin.sent(), before, "all of it was kept");
     node.stop().await;
 }

@@ -1,7 +1,6 @@
 //! The quota, the shares of the disk, a deleted cache, and what nydusctl and nydusd ask about the cache.
 
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::sync::atomic::Ordering;
 
 use nydus_registry::control::{Cache, Pruned, Verified};
 use nydus_registry::{Route, RouteOptions};
@@ -17,14 +16,6 @@ fn du(path: &Path) -> usize {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     path.metadata().map_or(0, |found| found.blocks() as usize * 512)
         + entries.map(|entry| du(&entry.path())).sum::<usize>()
-}
-
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let begin = Instant::now();
-    while !holds().await {
-        assert!(begin.elapsed() < Duration::from_secs(60), "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Sends GET, or POST with a body, to the control socket.
@@ -47,21 +38,22 @@ fn hex_of(path: &str) -> &str {
     path.rsplit_once(':').unwrap().1
 }
 
-fn blob(origin: &Origin, size: usize, seed: u64) -> (String, Vec<u8>) {
+fn blob(origin: &MockRegistry, size: usize, seed: u64) -> (String, Vec<u8>) {
     let content = random_bytes(size, seed);
     (origin.blob("a", &content), content)
 }
 
 /// Reads a blob, and returns the bytes that the registry sent for it.
-async fn read(node: &Node, origin: &Origin, (path, content): &(String, Vec<u8>)) -> usize {
-    let before = origin.sent.load(Ordering::SeqCst);
+async fn read(node: &Node, origin: &MockRegistry, (path, content): &(String, Vec<u8>)) -> usize {
+    let before = origin.sent();
     assert!(node.whole(path).await == *content);
-    (origin.sent.load(Ordering::SeqCst) - before) as usize
+    origin.sent() - before
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_blob_spares_the_others() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let (small, large) = ([blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)], blob(&origin, 50 * MIB + 7, 3));
     let node = Node::start(dir.path(), &origin, "quota = \"24MiB\"").await;
     for blob in &small {
@@ -77,19 +69,22 @@ async fn oversized_blob_spares_the_others() {
         assert_eq!(read(&node, &origin, blob).await, 0);
     }
     // A piece that passes uncached while writes are pending counts in neither.
-    until("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 1 << 20).await;
+    wait::until_async("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 1 << 20)
+        .await
+        .unwrap();
     assert!(node.metric("nydus_p2p_evicted_bytes_total").await >= 10 << 20);
     node.stop().await;
     assert!((16 * MIB..=24 * MIB).contains(&du(dir.path())), "{}", du(dir.path()));
 
     let _node = Node::start(dir.path(), &origin, "quota = \"4MiB\"").await;
-    until("the lower quota holds", async || du(dir.path()) <= 4 * MIB).await;
+    wait::until_async("the lower quota holds", async || du(dir.path()) <= 4 * MIB).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn zero_quota_serves_and_stores_nothing() {
-    for (mode, transfers) in [(Mode::Plain, 1), (Mode::NoRanges, 1), (Mode::NoLength, 2)] {
-        let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    for (mode, transfers) in [(Mode::Plain, 1), (Mode::NoRanges, 1), (Mode::PullThrough, 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let origin = MockRegistry::start();
         let blob = blob(&origin, 18 * MIB + 1, 4);
         origin.set(mode.clone());
         let node = Node::start(dir.path(), &origin, "quota = 0\nprefetch = true").await;
@@ -102,11 +97,13 @@ async fn zero_quota_serves_and_stores_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_yields_to_other_programs() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=100m") else { return };
     let (data, blobs) = (dir.path().join("data"), [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)));
     let node =
-        Node::with_extra(config(&data, &[&origin], "prefetch = true"), ExtraConfig::default(), origin.name()).await;
+        Node::with_extra(config(&data, &[&origin], "prefetch = true"), ExtraConfig::default(), origin.host.clone())
+            .await;
     for blob in &blobs[..2] {
         read(&node, &origin, blob).await;
     }
@@ -116,23 +113,24 @@ async fn cache_yields_to_other_programs() {
     let filler = std::fs::File::create(dir.path().join("filler")).unwrap();
     let fill = |mib: usize| nix::fcntl::posix_fallocate(&filler, 0, (mib * MIB) as i64).unwrap();
     fill(73);
-    until("20 % are free", async || du(&data) <= 7 * MIB).await;
+    wait::until_async("20 % are free", async || du(&data) <= 7 * MIB).await.unwrap();
     assert_eq!(read(&node, &origin, &blobs[0]).await, 0, "the more recent blob stays");
     fill(90);
-    until("the working minimum is left", async || du(&data) <= 2 * MIB).await;
+    wait::until_async("the working minimum is left", async || du(&data) <= 2 * MIB).await.unwrap();
     assert!(du(&data) > MIB);
 
-    let (before, tiny) = (origin.sent.load(Ordering::SeqCst), blob(&origin, MIB + 9, 8));
+    let (before, tiny) = (origin.sent(), blob(&origin, MIB + 9, 8));
     assert_eq!(node.part(&tiny.0, &format!("bytes={MIB}-")).await.2, tiny.1[MIB..]);
     assert_eq!(read(&node, &origin, &blobs[2]).await, 6 * MIB);
     node.stop().await;
-    assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 6 * MIB as u64 + 9, "nothing is prefetched");
+    assert_eq!(origin.sent() - before, 6 * MIB + 9, "nothing is prefetched");
     assert!(du(&data) <= 2 * MIB);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_replaces_oldest_pieces() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=8m") else { return };
     let node = Node::start(dir.path(), &origin, "").await;
     for number in 0..4 {
@@ -145,10 +143,11 @@ async fn full_disk_replaces_oldest_pieces() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_blobs_leave_inodes_free() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=64m,nr_inodes=50") else { return };
     let shares = ExtraConfig::parse("keep_free = \"20%\"", Path::new("test")).unwrap();
-    let node = Node::with_extra(config(dir.path(), &[&origin], ""), shares, origin.name()).await;
+    let node = Node::with_extra(config(dir.path(), &[&origin], ""), shares, origin.host.clone()).await;
     let large = blob(&origin, 2 * MIB, 99);
     read(&node, &origin, &large).await;
     for number in 0..60 {
@@ -161,7 +160,8 @@ async fn small_blobs_leave_inodes_free() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_cache_comes_back() {
-    let (root, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let root = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let (dir, blobs) = (root.path().join("data"), [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)]);
     let node = Node::start(&dir, &origin, "").await;
     for (round, deleted) in (1..).zip([Some("blobs"), Some(""), None]) {
@@ -171,12 +171,16 @@ async fn deleted_cache_comes_back() {
         node.until(FINISHED, 2 * round).await;
         let Some(deleted) = deleted else { break };
         // The mirror may write its grants meanwhile.
-        until("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok()).await;
+        wait::until_async("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok()).await.unwrap();
         node.until("nydus_p2p_disk_usage_bytes", 0).await;
         let targets = || std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
-        until("the files are closed", async || !targets().any(|target| target.starts_with(dir.join("blobs")))).await;
+        wait::until_async("the files are closed", async || {
+            !targets().any(|target| target.starts_with(dir.join("blobs")))
+        })
+        .await
+        .unwrap();
         let is_back = async || dir.join("blobs").exists() && control::<Cache>(&dir, "/cache", None).await.is_ok();
-        until("the directory and the socket are back", is_back).await;
+        wait::until_async("the directory and the socket are back", is_back).await.unwrap();
     }
     assert!(matches!(
         Mirror::open(config(&dir, &[&origin], "")).await,
@@ -186,7 +190,8 @@ async fn deleted_cache_comes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_lists_verifies_and_prunes() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let (dir, blobs) =
         (dir.path(), [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed)));
     let [large, small, other] = blobs.each_ref().map(|blob| hex_of(&blob.0));
@@ -223,18 +228,19 @@ async fn operator_lists_verifies_and_prunes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_upstream_confirms_a_blob() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let (path, id) = (blob(&origin, 4 * MIB, 40).0, |path: &str| hex_of(path).parse().unwrap());
     // Only the account that the mirror lends may read.
     origin.only("a", "Basic dTpw");
-    origin.challenge("Basic realm=\"r\"");
+    origin.ask_for_password();
     std::fs::write(dir.path().join("password"), "p").unwrap();
     let mut lending = config(&dir.path().join("data"), &[&origin], "");
     lending.registries[0].lend =
         Some(config::Account { username: "u".into(), password_file: dir.path().join("password") });
-    let node = Node::with(lending, origin.name()).await;
+    let node = Node::with(lending, origin.host.clone()).await;
     let route = |mut settings: serde_json::Value| {
-        (settings["scheme"], settings["host"], settings["repo"]) = (json!("http"), json!(origin.name()), json!("a"));
+        (settings["scheme"], settings["host"], settings["repo"]) = (json!("http"), json!(origin.host), json!("a"));
         let config = nydus_registry::Config::Registry(serde_json::from_value(settings).unwrap());
         Route::open(&config, RouteOptions::default()).unwrap()
     };
@@ -242,7 +248,7 @@ async fn only_upstream_confirms_a_blob() {
         (route(json!({"auth": "dTpw"})), route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]})));
     node.part(&path, &format!("bytes={MIB}-{}", 3 * MIB - 1)).await;
     let cached = Vec::from_iter(std::iter::once(1 << 20..3 << 20));
-    until("listed", async || mirrored.mirrored(&id(&path)).await == cached).await;
+    wait::until_async("listed", async || mirrored.mirrored(&id(&path)).await == cached).await.unwrap();
     assert_eq!(direct.mirrored(&id(&path)).await, []);
     assert!(route(json!({})).confirm(&id(&path)).await.unwrap_err().is_denied());
     for (mode, confirmed) in
@@ -256,8 +262,8 @@ async fn only_upstream_confirms_a_blob() {
     assert_eq!(node.metric("nydus_p2p_disk_usage_bytes").await, 2 << 20);
 
     // A mirror that does not know the question.
-    let other = Origin::start().await;
+    let other = MockRegistry::start();
     blob(&other, 4 * MIB, 40);
-    let unaware = route(json!({"mirrors": [{"host": format!("http://{}", other.name())}]}));
+    let unaware = route(json!({"mirrors": [{"host": other.url()}]}));
     assert!(unaware.confirm(&id(&path)).await.is_err() && unaware.mirrored(&id(&path)).await.is_empty());
 }

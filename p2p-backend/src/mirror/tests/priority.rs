@@ -7,7 +7,7 @@ use super::*;
 /// A mirror whose prefetch reads are all stalled at the registry, and one more blob.
 struct Fixture {
     node: Node,
-    origin: Arc<Origin>,
+    origin: MockRegistry,
     content: Vec<u8>,
     path: String,
     _running: Vec<reqwest::Response>,
@@ -16,7 +16,9 @@ struct Fixture {
 
 impl Fixture {
     async fn start(more: &str) -> Self {
-        let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(3 * MIB, 90));
+        let dir = tempfile::tempdir().unwrap();
+        let origin = MockRegistry::start();
+        let content = random_bytes(3 * MIB, 90);
         let path = origin.blob("a", &content);
         let node = Node::start(dir.path(), &origin, more).await;
         assert_eq!(send(node.request(Method::HEAD, &path)).await.0, 200);
@@ -33,8 +35,8 @@ impl Fixture {
 
     /// Returns the start offsets of the registry reads of that blob.
     fn reads(&self) -> Vec<u64> {
-        let seen = self.origin.seen().into_iter().filter(|seen| seen.path == self.path);
-        seen.filter_map(|seen| Some(seen.range?.0)).collect()
+        let seen = self.origin.requests().into_iter().filter(|seen| seen.path() == self.path);
+        seen.filter_map(|seen| Some(seen.range()?.0)).collect()
     }
 
     /// Waits for the response headers, which arrive before any byte.
@@ -65,7 +67,7 @@ async fn prefetch_queues_until_demand_joins() {
 async fn route_awaits_and_raises_queued_prefetch() {
     let fixture = Fixture::start(NO_STALL_TIMEOUT).await;
     let config = serde_json::json!({"type": "registry", "config": {
-        "scheme": "http", "host": fixture.origin.name(), "repo": "a", "mirrors": [{"host": format!("http://{}", fixture.node.at)}],
+        "scheme": "http", "host": fixture.origin.host, "repo": "a", "mirrors": [{"host": format!("http://{}", fixture.node.at)}],
     }});
     let mut options = RouteOptions { prefetch_deadline: Duration::from_secs(3600), ..RouteOptions::default() };
     options.mirror_limits.stall = Duration::from_millis(500);
@@ -87,15 +89,18 @@ async fn route_awaits_and_raises_queued_prefetch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetch_outlasts_demand_timeout() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 91));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let content = random_bytes(2 * MIB, 91);
     let path = origin.blob("a", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"500ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
-    while send(node.request(Method::HEAD, &path)).await.0 != 200 {}
-    origin.set(Mode::Slow);
+    // The check outlives a caller whom the short limit for headers has sent away.
+    wait::until_async("the grant", async || send(node.request(Method::HEAD, &path)).await.0 == 200).await.unwrap();
+    origin.set(Mode::Stall);
     let waiting = prefetch(&node, &path, "bytes=0-9").send().await.unwrap();
     let demand = node.get(&path).header("Range", "bytes=1048576-1048585").send().await.unwrap();
     assert!(demand.bytes().await.is_err());
-    origin.open_gate();
+    origin.set(Mode::Plain);
     assert_eq!(waiting.bytes().await.unwrap(), content[..10]);
 }

@@ -7,12 +7,12 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn lengthless_unranged_registry_sends_blob_once() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(9 * MIB + 5, 81);
     let path = origin.blob("a", &content);
     origin.only("b", "Bearer b");
     let other = origin.blob("b", &content);
-    origin.set(Mode::NoLength);
+    origin.set(Mode::PullThrough);
     let node = Node::start(dir.path(), &origin, "").await;
     // The registry answers HEAD with 404 until the blob was read once.
     let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
@@ -20,8 +20,8 @@ async fn lengthless_unranged_registry_sends_blob_once() {
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
     assert!(node.whole(&path).await == content);
     node.until("nydus_p2p_finished_blobs_total", 1).await;
-    let sent = origin.sent.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(sent, content.len() as u64);
+    let sent = origin.sent();
+    assert_eq!(sent, content.len());
     // The registry still authorizes other callers, without sending the blob again.
     assert_eq!(node.part(&other, "bytes=0-9").await.0, 401);
     let (status, _, bytes) = send(node.get(&other).header("Authorization", "Bearer b")).await;
@@ -31,25 +31,25 @@ async fn lengthless_unranged_registry_sends_blob_once() {
         String::from_utf8_lossy(&bytes[..bytes.len().min(300)])
     );
     node.stop().await;
-    assert!(origin.sent.load(std::sync::atomic::Ordering::SeqCst) < sent + 4 * MIB as u64);
+    assert!(origin.sent() < sent + 4 * MIB);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whole_blob_request_waits_for_first_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(3 * MIB, 82);
     let path = origin.blob("a", &content);
-    origin.set(Mode::Slow);
+    origin.set(Mode::Stall);
     let limits = "[timeouts]\nheaders = \"200ms\"\nfirst_byte_registry = \"300ms\"\nstall = \"300ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
     let other = origin.blob("b", &content[1..]);
     let (whole, open_ended, _) = tokio::join!(node.whole(&path), node.part(&other, "bytes=0-"), async {
         // A range reader has its own deadline, and falls back to another source.
         for _ in 0..2 {
-            while node.part(&path, "bytes=0-9").await.0 != 503 {}
+            assert_eq!(node.part(&path, "bytes=0-9").await.0, 503);
         }
-        origin.open_gate();
+        origin.set(Mode::Plain);
     });
     assert!(whole == content);
     assert!(open_ended.0 == 206 && open_ended.2 == content[1..], "{}", open_ended.0);
@@ -57,11 +57,12 @@ async fn whole_blob_request_waits_for_first_byte() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn preconditions_apply_between_authorization_and_fetch() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
-    let referrers = origin.referrers("a", &origin::sha256(b"{}"));
+    let referrers = origin.referrers("a", &digest(b"{}"));
     let node = Node::start(dir.path(), &origin, "").await;
-    let (same, other) = (format!("\"{}\"", origin::sha256(b"{}")), "\"other\"");
+    let (same, other) = (format!("\"{}\"", digest(b"{}")), "\"other\"");
     for path in [&*blob, "/v2/a/manifests/latest", &manifest, &referrers] {
         for method in [Method::HEAD, Method::GET] {
             let ask = |name: &str, tag: &str| send(node.request(method.clone(), path).header(name, tag));
@@ -80,8 +81,9 @@ async fn preconditions_apply_between_authorization_and_fetch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn referrers_relay_applied_filters() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
-    let path = origin.referrers("a", &origin::sha256(b"subject"));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let path = origin.referrers("a", &digest(b"subject"));
     let node = Node::start(dir.path(), &origin, "").await;
     let (status, headers, _) = send(node.get(&format!("{path}?artifactType=x"))).await;
     assert_eq!((status, headers["oci-filters-applied"].to_str().unwrap()), (200, "artifactType"));
@@ -90,7 +92,7 @@ async fn referrers_relay_applied_filters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_manifest_is_not_downloaded_again() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.manifest("a", "latest", "{\"one\":1}");
     let node = Node::start(dir.path(), &origin, "").await;
     let tag = "/v2/a/manifests/latest";
@@ -101,15 +103,15 @@ async fn cached_manifest_is_not_downloaded_again() {
     // A HEAD goes to the registry, which counts no pull for it.
     let (status, headers, _) = ask(Method::HEAD, tag).await;
     assert_eq!((status, headers["docker-content-digest"].to_str().unwrap()), (200, path.rsplit('/').next().unwrap()));
-    assert_eq!(origin.count(&Method::GET), 0);
+    assert_eq!(origin.count("GET"), 0);
     for _ in 0..3 {
         assert_eq!(ask(Method::GET, tag).await.2, b"{\"one\":1}");
     }
-    assert_eq!(origin.count(&Method::GET), 1);
+    assert_eq!(origin.count("GET"), 1);
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer other")).await;
-    assert_eq!((status, &body[..], origin.count(&Method::GET)), (200, &b"{\"one\":1}"[..], 1));
-    for seen in origin.seen() {
-        let accept = seen.accept.unwrap();
+    assert_eq!((status, &body[..], origin.count("GET")), (200, &b"{\"one\":1}"[..], 1));
+    for seen in origin.requests() {
+        let accept = seen.header("accept");
         assert!(accept.contains("image.index.v1") && accept.contains("image.manifest.v1"), "{accept}");
     }
     // A tag that moves is followed.
@@ -120,7 +122,7 @@ async fn cached_manifest_is_not_downloaded_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_error_and_namespace_are_relayed() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
     let reply_text = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
     origin.set(Mode::StatusWithBody(429, reply_text));
@@ -142,18 +144,19 @@ async fn registry_error_and_namespace_are_relayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_serves_only_configured_registries() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, unlisted) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let unlisted = MockRegistry::start();
     let path = origin.blob("a", b"hello");
     unlisted.blob("a", b"hello");
-    let node = Node::start(dir.path(), &origin, &format!("default_registry = \"{}\"", origin.name())).await;
+    let node = Node::start(dir.path(), &origin, &format!("default_registry = \"{}\"", origin.host)).await;
     let proxy = reqwest::Proxy::all(format!("http://{}", node.at)).unwrap();
     let client = reqwest::Client::builder().proxy(proxy).build().unwrap();
-    let get = async |of: &Arc<Origin>| send(client.get(format!("http://{}{path}", of.name()))).await;
+    let get = async |of: &MockRegistry| send(client.get(format!("http://{}{path}", of.host))).await;
     for _ in 0..2 {
         assert_eq!(get(&origin).await.2, b"hello");
     }
-    assert_eq!(origin.count(&Method::GET), 1, "it is cached");
-    assert_eq!((get(&unlisted).await.0, unlisted.seen().len()), (502, 0));
+    assert_eq!(origin.count("GET"), 1, "it is cached");
+    assert_eq!((get(&unlisted).await.0, unlisted.requests().len()), (502, 0));
 
     let tunnel = async |place: String| {
         let mut stream = tokio::net::TcpStream::connect(node.at).await.unwrap();
@@ -162,8 +165,8 @@ async fn proxy_serves_only_configured_registries() {
         stream.read_exact(&mut head).await.unwrap();
         (String::from_utf8(head).unwrap(), stream)
     };
-    assert_eq!(tunnel(unlisted.name()).await.0, "HTTP/1.1 502");
-    let (reply_text, mut stream) = tunnel(origin.name()).await;
+    assert_eq!(tunnel(unlisted.host.clone()).await.0, "HTTP/1.1 502");
+    let (reply_text, mut stream) = tunnel(origin.host.clone()).await;
     assert_eq!(reply_text, "HTTP/1.1 200");
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -58,6 +58,7 @@ struct Fixture {
     node: Node,
     path: String,
     content: Vec<u8>,
+    _origin: MockRegistry,
     _dir: tempfile::TempDir,
 }
 
@@ -67,12 +68,10 @@ fn fixture() -> &'static Fixture {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let content = random_bytes(SIZE as usize, 6);
-        let (node, path) = runtime.block_on(async {
-            let origin = Origin::start().await;
-            let path = origin.blob("a", &content);
-            (Node::start(dir.path(), &origin, "").await, path)
-        });
-        Fixture { runtime, node, path, content, _dir: dir }
+        let origin = MockRegistry::start();
+        let path = origin.blob("a", &content);
+        let node = runtime.block_on(Node::start(dir.path(), &origin, ""));
+        Fixture { runtime, node, path, content, _origin: origin, _dir: dir }
     })
 }
 

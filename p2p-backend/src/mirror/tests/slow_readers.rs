@@ -4,7 +4,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_share_read_ahead_budget() {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
     let content = random_bytes(8 * MIB + 12, 95);
     origin.set(Mode::Gated);

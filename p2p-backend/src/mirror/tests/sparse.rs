@@ -14,7 +14,9 @@ async fn exact(node: &Node, path: &str, range: std::ops::Range<usize>) -> Vec<u8
 
 #[tokio::test(flavor = "multi_thread")]
 async fn piece_is_read_from_demanded_offset_first() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(3 * MIB, 31));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let content = random_bytes(3 * MIB, 31);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     // Bodies stop after 64 KiB: from the start of the piece these bytes would never come.
@@ -30,7 +32,9 @@ async fn piece_is_read_from_demanded_offset_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exact_ranges_precede_backfill_and_shutdown_completes() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 32));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let content = random_bytes(2 * MIB, 32);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     origin.set(Mode::Gated);
@@ -50,7 +54,9 @@ async fn exact_ranges_precede_backfill_and_shutdown_completes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_range_is_still_served() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 33));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let content = random_bytes(2 * MIB, 33);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     origin.set(Mode::CutAfter(700_000));
@@ -60,7 +66,9 @@ async fn interrupted_range_is_still_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reported_corrupt_partial_piece_is_refetched() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 34));
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let content = random_bytes(2 * MIB, 34);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     origin.set(Mode::Corrupt);

@@ -16,8 +16,9 @@ async fn pull(node: &Node, token: Option<&str>) -> Result<String, u16> {
     Ok(ask(Method::GET, &format!("/v2/a/manifests/{digest}")).await?.1)
 }
 
-async fn start(more: &str) -> (tempfile::TempDir, Arc<Origin>, Node) {
-    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+async fn start(more: &str) -> (tempfile::TempDir, MockRegistry, Node) {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
     origin.manifest("a", "latest", "old");
     let node = Node::start(dir.path(), &origin, more).await;
     (dir, origin, node)
@@ -74,18 +75,19 @@ async fn fallback_expires_with_grant() {
     let (_dir, origin, node) = start("[rights]\ngrant = \"1s\"\ngrace = \"0s\"").await;
     pull(&node, Some("ann")).await.unwrap();
     origin.set(Mode::Status(503));
+    // Time is the subject: the grant expires.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(send(node.get(TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 502);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_fallback_never_replaces_newer_answer() {
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     // The mirror reads a separate registry under the same name, so that it can fail alone.
-    let (dirs, behind) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Origin::start().await);
+    let (dirs, behind) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), MockRegistry::start());
     behind.manifest("a", "latest", "old");
-    let entry = format!("[[registry]]\nname = \"{}\"\nurl = \"http://{}\"", origin.name(), behind.name());
-    let mirror = Node::with(config(dirs[0].path(), &[], &entry), origin.name()).await;
+    let entry = format!("[[registry]]\nname = \"{}\"\nurl = \"http://{}\"", origin.host, behind.host);
+    let mirror = Node::with(config(dirs[0].path(), &[], &entry), origin.host.clone()).await;
     let entry = format!("[[mirror]]\nurl = \"http://{}\"\ntrusted = true", mirror.at);
     let node = Node::start(dirs[1].path(), &origin, &entry).await;
     assert_eq!(pull(&mirror, None).await.unwrap(), "old");
@@ -98,37 +100,24 @@ async fn mirror_fallback_never_replaces_newer_answer() {
     assert_eq!(pull(&node, None).await, Err(502));
 }
 
-/// Makes the registry name a token service whose anonymous token is `anonymous`. Returns the challenge.
-async fn token_service(origin: &Origin) -> String {
-    let service = Router::new().fallback(|| async { "{\"token\":\"anonymous\"}" });
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let challenge = format!("Bearer realm=\"http://{}/t\",service=\"s\"", listener.local_addr().unwrap());
-    tokio::spawn(async move { axum::serve(listener, service).await });
-    origin.challenge(&challenge);
-    challenge
-}
-
 /// Waits until the registry has seen `count` requests with the anonymous token.
-async fn probed(origin: &Origin, count: usize) {
-    let is_probe = |seen: &&origin::Seen| seen.authorization.as_deref() == Some("Bearer anonymous");
-    let seen = async {
-        while origin.seen().iter().filter(is_probe).count() < count {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), seen).await.expect("the mirror asks with an anonymous token");
+async fn probed(origin: &MockRegistry, count: usize) {
+    let probes = || origin.requests().iter().filter(|seen| seen.header("authorization") == "Bearer anonymous").count();
+    wait::until_async("a request with the anonymous token", async || probes() >= count).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_repeats_challenge_and_rejects_new_tokens() {
     let (_dir, origin, node) = start("").await;
-    let (challenge, layer) = (token_service(&origin).await, origin.blob("a", b"layer"));
+    origin.issue_token("anonymous", None);
+    let challenge = origin.challenge("a");
+    let layer = origin.blob("a", b"layer");
     origin.only("a", "Bearer ann");
     assert_eq!(pull(&node, None).await, Err(401));
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
     assert_eq!(send(node.get(&layer).bearer_auth("ann")).await.0, 200);
     probed(&origin, 1).await;
-    let manifest = format!("/v2/a/manifests/{}", origin::sha256(b"old"));
+    let manifest = format!("/v2/a/manifests/{}", digest(b"old"));
     for outage in [429, 503] {
         origin.set(Mode::Status(outage));
         for path in [TAG, &manifest] {
@@ -148,7 +137,7 @@ async fn outage_repeats_challenge_and_rejects_new_tokens() {
 #[tokio::test(flavor = "multi_thread")]
 async fn anonymous_grants_survive_outage_for_all() {
     let (_dir, origin, node) = start("").await;
-    token_service(&origin).await;
+    origin.issue_token("anonymous", None);
     let [layer, last, private] = ["layer", "last", "private"].map(|bytes| origin.blob("a", bytes.as_bytes()));
     origin.only("a", "Bearer ann");
     origin.also("a", "Bearer anonymous");

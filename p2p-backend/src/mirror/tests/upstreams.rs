@@ -1,7 +1,5 @@
 //! Slow, malformed, dead and corrupt upstreams.
 
-use std::sync::atomic::Ordering;
-
 use super::*;
 
 const QUICK: &str = "[timeouts]\nfirst_byte_registry = \"300ms\"\nfirst_byte_mirror = \"300ms\"\nstall = \"1500ms\"";
@@ -13,7 +11,7 @@ fn behind(mirror: &str, trusted: bool) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_node_reads_from_first() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(5 * MIB + 3, 60);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
@@ -22,9 +20,9 @@ async fn second_node_reads_from_first() {
     let third = Node::start(dirs[2].path(), &origin, &behind(&second.at.to_string(), false)).await;
     let get = async |node: &Node| send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(get(&first).await.2 == content);
-    let seen = origin.seen().len();
+    let seen = origin.requests().len();
     assert!(get(&second).await.2 == content);
-    assert_eq!(origin.seen().len(), seen, "a trusted mirror answers for rights and bytes");
+    assert_eq!(origin.requests().len(), seen, "a trusted mirror answers for rights and bytes");
     second.until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64).await;
     second.until("nydus_p2p_finished_blobs_total", 1).await;
     assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
@@ -38,21 +36,17 @@ async fn second_node_reads_from_first() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_mirror_response_blocks_only_its_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, mirror) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let mirror = MockRegistry::start();
     let content = random_bytes(3 * MIB, 67);
     let path = origin.blob("open", &content);
     mirror.blob("open", &content);
     mirror.set(Mode::Gated);
-    let node = Node::start(dir.path(), &origin, &behind(&mirror.name(), true)).await;
+    let node = Node::start(dir.path(), &origin, &behind(&mirror.host, true)).await;
     let first = node.get(&path).header("Range", "bytes=0-99999").send().await.unwrap();
     // Requests the next piece while that response is in flight.
     let second = tokio::spawn(node.get(&path).header("Range", "bytes=1048576-1148575").send());
-    let asked = async {
-        while mirror.gets().len() < 2 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), asked).await.expect("it is asked of the mirror, too");
+    wait::until_async("a second request to the mirror", async || mirror.gets().len() >= 2).await.unwrap();
     mirror.open_gate();
     assert!(first.bytes().await.unwrap() == content[..100_000]);
     assert!(second.await.unwrap().unwrap().bytes().await.unwrap() == content[MIB..MIB + 100_000]);
@@ -62,26 +56,27 @@ async fn pending_mirror_response_blocks_only_its_pieces() {
 #[tokio::test(flavor = "multi_thread")]
 async fn untrusted_mirror_serves_public_blobs() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(3 * MIB, 61);
     let path = origin.blob("open", &content);
     let first = Node::start(dirs[0].path(), &origin, "").await;
     let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), false)).await;
     assert!(first.whole(&path).await == content);
-    let sent = origin.sent.load(Ordering::SeqCst);
+    let sent = origin.sent();
     assert!(second.whole(&path).await == content);
-    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "no byte of the blob left the registry");
+    assert_eq!(origin.sent(), sent, "no byte of the blob left the registry");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_mirror_fails_digest_check() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, liar) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let liar = MockRegistry::start();
     let content = random_bytes(4 * MIB, 62);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
-    let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
+    let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
     let answer = node.get(&path).header("Range", "bytes=0-").send().await.unwrap();
     assert!(answer.bytes().await.is_err(), "the end of a wrong blob is held back");
     node.until("nydus_p2p_refuted_blobs_total", 1).await;
@@ -92,12 +87,13 @@ async fn corrupt_mirror_fails_digest_check() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_blob_is_checked_when_a_caller_relies_on_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, liar) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let liar = MockRegistry::start();
     let content = random_bytes(33 * MIB, 65);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
-    let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
+    let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
     let as_nydusd = node.get(&path).header("X-Shoal-Verifies", "1").header("X-Shoal-Offload", "1");
     assert!(send(as_nydusd).await.2 != content);
     node.until("nydus_p2p_disk_usage_bytes", content.len() as u64).await;
@@ -110,12 +106,13 @@ async fn large_blob_is_checked_when_a_caller_relies_on_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_peer_request_reads_registry() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, liar) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let liar = MockRegistry::start();
     let content = random_bytes(8 * MIB, 63);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
-    let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
+    let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
     let range = "bytes=2097000-3145800";
     assert!(node.part(&path, range).await.2 != content[2_097_000..=3_145_800]);
     let again = send(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
@@ -135,12 +132,13 @@ async fn registry_resumes_after_mirror_breaks() {
         [Mode::CutAfter(1_500_000), Mode::Gated, Mode::Silent, Mode::GetStatus(500), Mode::WrongRange, Mode::Html]
     {
         let dir = tempfile::tempdir().unwrap();
-        let (origin, broken) = (Origin::start().await, Origin::start().await);
+        let origin = MockRegistry::start();
+        let broken = MockRegistry::start();
         let content = random_bytes(3 * MIB, 64);
         let path = origin.blob("open", &content);
         broken.blob("open", &content);
         broken.set(mode.clone());
-        let node = Node::start(dir.path(), &origin, &format!("{}\n{QUICK}", behind(&broken.name(), false))).await;
+        let node = Node::start(dir.path(), &origin, &format!("{}\n{QUICK}", behind(&broken.host, false))).await;
         assert!(node.whole(&path).await == content, "{mode:?}");
         let from = |source| format!("nydus_p2p_source_bytes_total{{source=\"{source}\"}}");
         let (mirror, registry) = (node.metric(&from("mirror")).await, node.metric(&from("registry")).await);
@@ -157,7 +155,7 @@ async fn registry_resumes_after_mirror_breaks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn broken_registry_read_resumes() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(4 * MIB, 65);
     let path = origin.blob("open", &content);
     origin.set(Mode::CutAfter(700_000));
@@ -179,7 +177,7 @@ async fn malformed_response_error_is_not_cached() {
         (Mode::Html, 503),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let origin = Origin::start().await;
+        let origin = MockRegistry::start();
         let content = random_bytes(2 * MIB, 66);
         let path = origin.blob("open", &content);
         origin.set(mode.clone());
@@ -187,7 +185,7 @@ async fn malformed_response_error_is_not_cached() {
         let (status, headers, body) = node.part(&path, "bytes=0-9").await;
         let body = String::from_utf8_lossy(&body).into_owned();
         assert_eq!(status, wanted, "{mode:?}: {body}");
-        assert!(body.contains(&origin.name()), "names the failed upstream: {body}");
+        assert!(body.contains(&origin.host), "names the failed upstream: {body}");
         assert_eq!(headers.contains_key("x-dragonfly-error-type"), wanted >= 500);
         origin.set(Mode::Plain);
         let retry = node.part(&path, "bytes=0-9").await;
@@ -198,7 +196,7 @@ async fn malformed_response_error_is_not_cached() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unranged_registry_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(6 * MIB + 1, 67);
     let path = origin.blob("open", &content);
     origin.set(Mode::NoRanges);
@@ -208,13 +206,13 @@ async fn unranged_registry_is_read_once() {
         assert_eq!((status, &part[..]), (206, &content[start..start + 10]));
     }
     node.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(origin.sent.load(Ordering::SeqCst), content.len() as u64);
+    assert_eq!(origin.sent(), content.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_head_falls_back_to_get() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("open", b"0123456789");
     let empty = origin.blob("open", b"");
     origin.set(Mode::NoHead);
@@ -226,7 +224,7 @@ async fn refused_head_falls_back_to_get() {
 #[tokio::test(flavor = "multi_thread")]
 async fn metadata_redirect_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let path = origin.blob("open", b"0123456789");
     origin.set(Mode::Redirect("http://169.254.169.254".into()));
     let node = Node::start(dir.path(), &origin, "").await;
@@ -238,7 +236,7 @@ async fn metadata_redirect_is_blocked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mutual_mirrors_do_not_deadlock() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = Arc::new(random_bytes(6 * MIB, 68));
     let path = origin.blob("open", &content);
     // Two ports that are free now: each must know the other's before it starts.
@@ -251,7 +249,7 @@ async fn mutual_mirrors_do_not_deadlock() {
         let more = format!("{}\n{long_timeouts}", behind(&ports[1 - number].to_string(), true));
         let mut config = config(dirs[number].path(), &[&origin], &more);
         config.listen = ports[number];
-        nodes.push(Arc::new(Node::with(config, origin.name()).await));
+        nodes.push(Arc::new(Node::with(config, origin.host.clone()).await));
     }
     let callers: Vec<_> = (0..16)
         .map(|caller| {
@@ -267,42 +265,47 @@ async fn mutual_mirrors_do_not_deadlock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_mirror_leaves_time_for_registry() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, wedged) = (Origin::start().await, Origin::start().await);
+    let origin = MockRegistry::start();
+    let wedged = MockRegistry::start();
     let content = random_bytes(2 * MIB, 69);
     let path = origin.blob("open", &content);
     wedged.set(Mode::Silent);
     // The mirror may take longer to answer than callers wait for headers.
     let limits = "[timeouts]\nfirst_byte_mirror = \"20s\"\nheaders = \"2s\"";
-    let node = Node::start(dir.path(), &origin, &format!("{}\n{limits}", behind(&wedged.name(), true))).await;
+    let node = Node::start(dir.path(), &origin, &format!("{}\n{limits}", behind(&wedged.host, true))).await;
     assert!(node.whole(&path).await == content);
-    assert_eq!(wedged.seen().len(), 1, "it is asked once, and then left alone for a while");
+    assert_eq!(wedged.requests().len(), 1, "it is asked once, and then left alone for a while");
+}
+
+/// Asks the kernel about the `local` end: the other end sees a hang-up only after it has read all that precedes it.
+fn is_established(local: SocketAddr, remote: SocketAddr) -> bool {
+    const ESTABLISHED: &str = "01";
+    let loopback = u32::from_ne_bytes([127, 0, 0, 1]);
+    let row = format!("{loopback:08X}:{:04X} {loopback:08X}:{:04X} {ESTABLISHED} ", local.port(), remote.port());
+    // A table that changes while it is read may skip a row.
+    (0..3).any(|_| std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&row))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_caller_is_disconnected_and_unpinned() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     // More than the buffers of two sockets hold.
     let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
     let node = Node::start(dir.path(), &origin, &format!("quota = \"46MiB\"\n{QUICK}")).await;
     assert!(node.whole(&paths[0]).await == contents[0]);
+    node.until("nydus_p2p_finished_blobs_total", 1).await;
     let mut idle = tokio::net::TcpStream::connect(node.at).await.unwrap();
     let ask = format!("GET {}?ns={} HTTP/1.1\r\nHost: x\r\n\r\n", paths[0], node.registry);
     idle.write_all(ask.as_bytes()).await.unwrap();
     idle.readable().await.unwrap();
     // The caller holds its next pieces until it is disconnected; only then does the other blob fit.
-    let mut evicted = false;
-    for _ in 0..100 {
-        assert!(node.whole(&paths[1]).await == contents[1]);
-        evicted = node.metric("nydus_p2p_finished_blobs_total").await > 1;
-        if evicted {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(evicted, "the blob stays pinned");
+    let caller = idle.local_addr().unwrap();
+    wait::until_async("the mirror to hang up", async || !is_established(node.at, caller)).await.unwrap();
+    assert!(node.whole(&paths[1]).await == contents[1]);
+    node.until("nydus_p2p_finished_blobs_total", 2).await;
     let mut got = Vec::new();
     let _ = idle.read_to_end(&mut got).await;
     assert!(got.len() < contents[0].len(), "all {} bytes came to a caller that did not read", got.len());
@@ -311,7 +314,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn headers_come_early_and_stalled_body_aborts() {
     let dir = tempfile::tempdir().unwrap();
-    let origin = Origin::start().await;
+    let origin = MockRegistry::start();
     let content = random_bytes(4 * MIB, 73);
     let path = origin.blob("open", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"1s\"";

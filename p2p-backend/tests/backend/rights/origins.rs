@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use nydus_test_support::authority::Authority;
+use nydus_test_support::registry::digest;
 use serde_json::json;
 
-use crate::authority::Authority;
-use crate::server::{Framing, Reply, Seen, Server, digest};
+use crate::server::{Framing, Reply, Seen, Server};
 
 /// Everything that is private contains it, and every part of the layer does.
 pub(super) const MARK: &str = "PRIVATE!";
@@ -94,12 +95,12 @@ impl Origins {
             }
         })
         .await;
-        authority.wrap_at("0.0.0.0:443", server.address).await;
+        authority.wrap_at("0.0.0.0:443", server.address).await.unwrap();
         let config = format!(
             "[[registry]]\nname = '*'\nca_files = [{:?}]\n\
              [[source]]\nname = 'py'\nkind = 'pypi'\nurl = 'http://inner.test/simple/'\n\
              [[source]]\nname = 'hub'\nkind = 'huggingface'\nurl = 'http://inner.test/'\n",
-            authority.file("ca.pem")
+            authority.ca()
         );
         Self { server, is_down, downloads, config }
     }

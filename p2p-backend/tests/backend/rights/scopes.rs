@@ -5,13 +5,13 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering::SeqCst;
 
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::digest;
 use serde_json::{Value, json};
 
 use super::origins::{DIGEST, LAYER, MANIFEST, OWNER, Origin, Origins};
 use super::{Way, node, pair};
 use crate::any_registry::isolated_at;
-use crate::node::{Node, ask, until};
-use crate::server::digest;
+use crate::node::{Node, ask};
 
 /// Sends a request of the owner to the control socket, and returns the last line of its answer.
 pub(super) fn control(node: &Node, request: &str, body: &Value) -> Value {
@@ -61,7 +61,7 @@ async fn operator_finds_a_scoped_blob_by_its_digest() {
     read_unlisted(&node);
     node.wait_for_log(&["blob finished", hex]);
     let files = || std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().map(|file| file.unwrap().path());
-    until(node.dir.path(), || files().find(|path| path.extension().is_some_and(|it| it == "offload")));
+    node.until("the offload file", || files().find(|path| path.extension().is_some_and(|it| it == "offload"))).unwrap();
     node.kill(Signal::SIGTERM);
     node.run();
     assert_eq!(cached(&node), [hex]);
@@ -70,10 +70,10 @@ async fn operator_finds_a_scoped_blob_by_its_digest() {
 
     read_unlisted(&node);
     assert!(Way::Package.opens(&node, Origin::Honest, OWNER));
-    until(node.dir.path(), || (node.metric("nydus_p2p_finished_blobs_total") == 2).then_some(()));
+    node.until("both blobs", || node.metric("nydus_p2p_finished_blobs_total") == 2).unwrap();
     assert_eq!(cached(&node), [hex], "the package has that hash too");
     control(&node, &format!("POST /swarm/forget/{}", *DIGEST), &Value::Null);
-    until(node.dir.path(), || cached(&node).is_empty().then_some(()));
+    node.until("an empty cache", || cached(&node).is_empty()).unwrap();
     assert!(!Way::Package.opens(&node, Origin::Honest, OWNER), "the tombstone does not cover the copy");
 }
 

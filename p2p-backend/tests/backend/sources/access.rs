@@ -1,9 +1,11 @@
 //! Access rights: tokens, lent accounts, the listener for pods, and paths.
 
+use nydus_test_support::registry::{MockRegistry, blob_path};
 use nydus_test_support::sources::hub::TOKEN;
 use tempfile::NamedTempFile;
 
 use super::*;
+use crate::server::random_bytes;
 
 /// Returns a `[source.lend]` with further keys, and its password file.
 pub(super) fn lend(password: &str, keys: &str) -> (String, NamedTempFile) {
@@ -102,12 +104,12 @@ fn lent_account_opens_nothing_for_others() {
 
 #[test]
 fn pods_reach_only_sources() {
-    let (origins, content) = (Origins::start(), crate::registry::random_bytes(1000));
-    let (registry, blob) =
-        (crate::registry::Registry::start(content.clone()), crate::registry::blob("some/repo", &content));
+    let (origins, content) = (Origins::start(), random_bytes(1000));
+    let registry = MockRegistry::with_blob(&content);
+    let blob = blob_path("some/repo", &content);
     origins.files.put("/public/file", &Content::of("public"));
     let mut node = prepare(&origins.sources(), None);
-    node.edit("registry.invalid", &registry.name);
+    node.edit("registry.invalid", &registry.host);
     node.run();
     assert_status(&get(&node, &blob, &[]), &[200]);
     assert_whole(&as_pod(&node, "GET", "/files/data/file", &[]), &Content::of("public"));
@@ -116,7 +118,7 @@ fn pods_reach_only_sources() {
     }
     let log = node.log();
     let pods = log.split_once(" pod_listen=\"").unwrap().1.split('"').next().unwrap();
-    let (status, _) = crate::node::ask(pods, "CONNECT", &registry.name, "").unwrap();
+    let (status, _) = crate::node::ask(pods, "CONNECT", &registry.host, "").unwrap();
     assert!((400..500).contains(&status), "CONNECT got {status}");
 }
 

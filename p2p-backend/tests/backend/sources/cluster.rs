@@ -10,8 +10,8 @@ use nydus_test_support::sources::clients::installed;
 use nydus_test_support::sources::hub::TOKEN;
 
 use super::*;
-use crate::daemon::program;
 use crate::hostile::MaliciousPeer;
+use crate::node::program;
 
 /// Runs `read` for all nodes at once, and checks that the origins send little more than `size` meanwhile.
 #[track_caller]

@@ -109,7 +109,7 @@ fn failures_are_relayed_as_clients_need() {
 
 /// Retries as clients do.
 fn until_served(node: &Node, path: &str) -> Answer {
-    crate::node::until(node.dir.path(), || Some(get(node, path, &[])).filter(|answer| answer.status != 429))
+    node.until("an answer other than 429", || Some(get(node, path, &[])).filter(|answer| answer.status != 429)).unwrap()
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
+use nydus_test_support::authority::Authority;
 use nydus_test_support::needs::{Need, met};
+use nydus_test_support::registry::{MockRegistry, blob_path};
 
 use super::*;
-use crate::authority::Authority;
-use crate::daemon::program;
-use crate::node::until;
-use crate::registry::{Registry, blob, random_bytes};
+use crate::node::program;
+use crate::server::random_bytes;
 
 /// Returns the status and the body.
 fn curl(proxy: &str, url: &str, words: &[&str]) -> (u16, Vec<u8>) {
@@ -20,10 +20,11 @@ fn curl(proxy: &str, url: &str, words: &[&str]) -> (u16, Vec<u8>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn translated_rules_read_each_origin_once() {
-    let Some(authority) = Authority::new().filter(|_| met(&[Need::Program("curl")])) else { return };
+    let Some(authority) = Authority::temporary().filter(|_| met(&[Need::Program("curl")])) else { return };
     let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
-    let (files, registry) = (&origins.files, Registry::start(layer.clone()));
-    let (plain, secure) = (files.server.address, authority.wrap(files.server.address).await);
+    let files = &origins.files;
+    let registry = MockRegistry::with_blob(&layer);
+    let (plain, secure) = (files.server.address, authority.wrap(files.server.address).await.unwrap());
     let yaml = tempfile::NamedTempFile::new().unwrap();
     let rules = format!(
         "proxy:\n  rules:\n  - regex: blobs/sha256.*\n  - {{regex: '{secure}/', useTLS: true}}\n  \
@@ -36,10 +37,10 @@ async fn translated_rules_read_each_origin_once() {
     let translated = String::from_utf8(translated.stdout).unwrap();
     // Without the listeners and the cluster.
     let sections = translated.split("\n\n").filter(|it| it.starts_with("[[proxy") || it.starts_with("[[source"));
-    let trusted = format!("url = \"https://{secure}\"\nca_files = [{:?}]", authority.file("ca.pem"));
+    let trusted = format!("url = \"https://{secure}\"\nca_files = [{:?}]", authority.ca());
     let sections = sections.collect::<Vec<_>>().join("\n").replace(&format!("url = \"https://{secure}\""), &trusted);
-    let first = Node::start_with(&registry.name, 7, &[], &sections);
-    let nodes = [Node::start_with(&registry.name, 7, &[&first], &sections), first];
+    let first = Node::start_with(&registry.host, 7, &[], &sections);
+    let nodes = [Node::start_with(&registry.host, 7, &[&first], &sections), first];
     nodes.iter().for_each(|node| node.wait_for_members(2));
 
     for (seed, (path, url, copies)) in (1..).zip([
@@ -66,14 +67,14 @@ async fn translated_rules_read_each_origin_once() {
             );
         }
         // The server counts after it has sent.
-        until(path.as_ref(), || (files.server.state().sent >= copies * content.size).then_some(()));
+        nodes[0].until("the whole file", || files.server.state().sent >= copies * content.size).unwrap();
         assert_eq!(files.server.state().sent / content.size, copies, "{url}");
     }
-    let url = format!("http://{}{}", registry.name, blob("app", &layer));
+    let url = format!("http://{}{}", registry.host, blob_path("app", &layer));
     nodes.iter().chain(&nodes).for_each(|node| assert!(curl(&node.listen, &url, &[]) == (200, layer.to_vec())));
     assert_eq!(nodes[0].metric("nydus_p2p_requests_total{kind=\"blob\",code=\"200\"}"), 2);
-    assert_eq!(registry.sent.load(std::sync::atomic::Ordering::SeqCst) / layer.len(), 1);
-    let ca = authority.file("ca.pem");
+    assert_eq!(registry.sent() / layer.len(), 1);
+    let ca = authority.ca();
     let tunnelled = curl(&nodes[0].listen, &format!("https://{secure}/secure"), &["--cacert", ca.to_str().unwrap()]);
     assert!(tunnelled == (200, Content::noise(2, 2 * MIB).bytes().to_vec()), "{}", tunnelled.0);
 }
@@ -133,11 +134,11 @@ fn proxy_requests_need_the_password() {
 #[test]
 fn prefetch_header_decides_except_for_nydusd() {
     let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
-    let registry = Registry::start(layer.clone());
+    let registry = MockRegistry::with_blob(&layer);
     let (asks, declines, nydusd) = ("X-Dragonfly-Prefetch: true", "X-Dragonfly-Prefetch: false", "X-Shoal-Verifies: 1");
     for (key, passive, active) in [(false, &[asks, nydusd][..], &[asks][..]), (true, &[declines], &[declines, nydusd])]
     {
-        let mut node = Node::prepare(&registry.name, 7, &[], &origins.sources());
+        let mut node = Node::prepare(&registry.host, 7, &[], &origins.sources());
         node.edit("data_dir", &format!("prefetch = {key}\ndata_dir"));
         node.run();
         origins.files.put("/public/a", &Content::noise(1, 3 * MIB));
@@ -146,14 +147,15 @@ fn prefetch_header_decides_except_for_nydusd() {
             assert_status(&get(&node, path, &[headers, &["Range: bytes=0-9"]].concat()), &[206]);
         };
         let cached = |bytes| {
-            until(node.dir.path(), || Some(node.metric("nydus_p2p_disk_usage_bytes")).filter(|it| *it >= bytes))
+            node.until("the cached bytes", || Some(node.metric("nydus_p2p_disk_usage_bytes")).filter(|it| *it >= bytes))
+                .unwrap()
         };
-        part(&blob("app", &layer), passive);
+        part(&blob_path("app", &layer), passive);
         part("/files/data/a", passive);
         part("/files/data/b", active);
         // Fetches in the background take turns, so wrong ones would have come first.
         assert_eq!(cached(5 * MIB), 5 * MIB, "prefetch = {key}");
-        part(&blob("app", &layer), active);
+        part(&blob_path("app", &layer), active);
         assert_eq!(cached(7 * MIB), 7 * MIB, "prefetch = {key}");
     }
 }
