@@ -1,7 +1,7 @@
 //! The cost of many small blobs in the mirror: descriptors, memory, disk and the next start. `BLOBS` sets their number.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::registry::MockRegistry;
 use nydus_tests::cluster::SECRET;
 use nydus_tests::process::memory::{Memory, memory_usage};
 use nydus_tests::process::{bin, run as run_command};
-use nydus_tests::registry::blob_server::BlobServer;
 use nydus_tests::scratch::Scratch;
 
 const BLOBS: usize = 50_000;
@@ -24,7 +24,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(12);
 
 pub(crate) fn run() -> Result<()> {
     let count = std::env::var("BLOBS").map_or(Ok(BLOBS), |count| count.parse()).context("`BLOBS`")?;
-    let registry = BlobServer::start(Ipv4Addr::LOCALHOST)?;
+    let registry = MockRegistry::start();
     let put = |number: usize| registry.put(Bytes::from(format!("{number:BLOB_SIZE$}")));
     let digests: Vec<String> = (0..count).map(put).collect();
     println!("\n## {count} blobs of {BLOB_SIZE} bytes in a mirror with {DESCRIPTORS} descriptors\n");

@@ -22,6 +22,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_rafs::Algorithm;
+use nydus_test_support::authority::Authority;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::wait;
 use serde_json::json;
@@ -34,7 +35,6 @@ use crate::node::fuse::Mounted;
 use crate::process::{bin, run};
 use crate::registry::Registry;
 use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
-use crate::registry::authority::Authority;
 use crate::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
 use crate::scratch::Scratch;
 

@@ -2,9 +2,7 @@
 
 pub mod auth_proxy;
 pub mod auth_quirk;
-pub mod authority;
 pub mod basic_auth;
-pub mod blob_server;
 pub mod connect_proxy;
 pub mod fault_injector;
 pub mod fixture;
@@ -12,7 +10,6 @@ mod h2_server;
 pub mod response_quirk;
 pub mod resumable;
 pub mod scripted;
-pub mod static_content;
 pub mod throttling_proxy;
 mod tls;
 

@@ -9,23 +9,24 @@ use std::time::Duration;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::Signal;
 use nydus_test_support::disk::Disk;
+use nydus_test_support::registry::{MockRegistry, Mode};
 
 use super::DIR_BUILD_DIFFS;
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::disk::{Tmpfs, drop_pages, drop_pages_below};
 use super::fixture::{describe, differences, file, manifest};
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 struct Fixture {
     sandbox: Sandbox,
-    registry: TestRegistry,
+    registry: MockRegistry,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Self { sandbox: Sandbox::new(), registry: TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve) }
+        Self { sandbox: Sandbox::new(), registry: registry_of("v6-none", Mode::Plain) }
     }
 
     fn cache(&self) -> PathBuf {
@@ -37,7 +38,7 @@ impl Fixture {
     }
 
     fn start_as(&self, command: Command) -> Daemon<'_> {
-        self.sandbox.start_as(command, &file("v6-none", "bootstrap"), &self.sandbox.config(self.registry.backend()))
+        self.sandbox.start_as(command, &file("v6-none", "bootstrap"), &self.sandbox.config(backend_of(&self.registry)))
     }
 
     /// Reads the whole image, bypassing the page cache, and compares it with the manifest.
@@ -70,9 +71,9 @@ impl Fixture {
 
     /// As `check`, with the registry stalled.
     fn check_warm(&self, when: &str) {
-        self.registry.set(Behavior::Stall);
+        self.registry.set(Mode::Stall);
         self.check(when);
-        self.registry.set(Behavior::Serve);
+        self.registry.set(Mode::Plain);
     }
 }
 
@@ -115,13 +116,13 @@ fn unreadable_disk_fails_no_read() {
     disk.continue_on_errors().unwrap();
     let _daemon = fixture.start();
     fixture.check("well");
-    let before = fixture.registry.requests();
+    let before = fixture.registry.requests().len();
     fixture.drop_cache_pages();
     disk.lose_all_behind(2).unwrap();
     let error = std::fs::read(fixture.data()).expect_err("the disk is broken");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     fixture.check("broken");
-    assert!(fixture.registry.requests() > before, "nothing was fetched again: the disk was not broken");
+    assert!(fixture.registry.requests().len() > before, "nothing was fetched again: the disk was not broken");
     fixture.assert_warned("Input/output error");
 }
 
@@ -304,10 +305,10 @@ fn clock_jump_fails_no_read() {
     for (jump, path) in ["+1d", "-1d", "+0"].into_iter().zip(&files) {
         std::fs::write(&clock, jump).unwrap();
         std::fs::read(path).unwrap();
-        fixture.registry.set(Behavior::Stall);
+        fixture.registry.set(Mode::Stall);
         // Time is the subject: nydusd's timers run on the changed clock.
         std::thread::sleep(Duration::from_millis(300));
-        fixture.registry.set(Behavior::Serve);
+        fixture.registry.set(Mode::Plain);
         std::fs::read(path).unwrap();
     }
     std::fs::write(&clock, "-1d").unwrap();

@@ -7,6 +7,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use nydus_registry::space::Limits;
 use nydus_test_support::disk::Disk;
+use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
 use nydusd::api::Client;
 use nydusd::api::cache::{CacheChange, DirectoryReport, Prune, Verify};
@@ -17,15 +18,16 @@ use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::disk::drop_pages_below;
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on};
 
 /// Less than half of the image.
 const QUOTA: u64 = 4 << 20;
 
-fn setup() -> (Sandbox, TestRegistry, Value) {
-    let (sandbox, registry) = (Sandbox::new(), TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve));
-    let config = sandbox.config(registry.backend());
+fn setup() -> (Sandbox, MockRegistry, Value) {
+    let sandbox = Sandbox::new();
+    let registry = registry_of("v6-none", Mode::Plain);
+    let config = sandbox.config(backend_of(&registry));
     (sandbox, registry, config)
 }
 
@@ -80,7 +82,7 @@ fn limits_and_use_survive_failover() {
         "{pruned:?}"
     );
     check(&sandbox.mnt().join("1"));
-    registry.start();
+    registry.restart().unwrap();
     wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     check(&sandbox.mnt().join("1"));
     let after = report(&client);
@@ -159,7 +161,7 @@ fn released_cache_is_evicted_and_rolled_back() {
     registry.stop();
     let daemon = sandbox.start_with(&bootstrap, &with_quota(&config));
     check(&sandbox.mnt());
-    registry.start();
+    registry.restart().unwrap();
     wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     stop(daemon);
     let (_daemon, before) = (sandbox.start_as(Command::new(&released), &bootstrap, &config), registry.lengths().len());

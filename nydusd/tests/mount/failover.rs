@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
 use nydusd::api::{Client, MountRequest};
@@ -17,7 +18,7 @@ use nydusd::failover::{HolderClient, ON, VARIABLE};
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::reader;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{DIR_BUILD_DIFFS, assert_tree, block_on};
 
 pub(crate) fn start_with_holder<'a>(sandbox: &'a Sandbox, more: &[&str]) -> Daemon<'a> {
@@ -65,11 +66,11 @@ fn readers_survive_daemon_kills() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.config(registry.backend());
+    let config = sandbox.config(backend_of(&registry));
     ["/1", "/deep/er"].iter().for_each(|name| mount(&first, name, &config));
     let (ended, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
     let expected = manifest("manifest-base.jsonl");
@@ -104,20 +105,20 @@ fn successor_answers_pending_reads() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.config(registry.backend()).to_string();
+    let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(first.client().mount("/1", &request)).unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "hard/big1"];
     let waiting: Vec<_> = files.iter().map(|path| reader(&sandbox.mnt().join("1").join(path))).collect();
     wait::until("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len()).unwrap();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     for (mut reader, path) in waiting.into_iter().zip(files) {
         assert!(reader.wait().unwrap().success(), "{path}");
     }
@@ -240,15 +241,15 @@ fn upstream_supervisor_drives_takeover() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut supervisor = Supervisor { sandbox: &sandbox, state: Vec::new() };
     let (mut old, mut client) = supervisor.start("api.sock", &[]);
-    let config = sandbox.config(registry.backend()).to_string();
+    let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(client.mount("/1", &request)).unwrap();
     supervisor.fetch(&client);
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
     wait::until("a read that waits", || !block_on(client.inflight()).unwrap().is_empty()).unwrap();
 
@@ -282,7 +283,7 @@ fn upstream_supervisor_drives_takeover() {
         (old, client) = (new, next);
         supervisor.fetch(&client);
     }
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_tree(&sandbox.mnt().join("1"));
     kill(Pid::from_raw(old.id().cast_signed()), Signal::SIGTERM).unwrap();
@@ -354,18 +355,18 @@ fn hung_daemon_is_replaced() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["read_deadline"] = 5.into();
     mount(&first, "/1", &config);
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
     wait::until("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty()).unwrap();
     first.signal(Signal::SIGSTOP);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use hyper::Method;
 use nydus_rafs::{Bootstrap, ChunkTable, Node, NodeKind, Stat, Tree, write};
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use nydusd::api::cache::{CacheChange, Prune};
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use super::daemon::{Daemon, Sandbox, can_mount};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on};
 
 const DEBUG: &[&str] = &["--log-level", "debug"];
@@ -44,9 +45,10 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     if !can_mount() {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-prefetch", Mode::Plain);
+    let sandbox = Sandbox::new();
     let daemon = sandbox.start(DEBUG);
-    mount_from(&daemon, "/1", &file("v6-prefetch", "bootstrap"), &sandbox.config(registry.backend()));
+    mount_from(&daemon, "/1", &file("v6-prefetch", "bootstrap"), &sandbox.config(backend_of(&registry)));
     let (client, root) = (daemon.client(), sandbox.mnt().join("1"));
     let poll = || {
         nix::sys::statvfs::statvfs(&root).unwrap();
@@ -58,13 +60,13 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     let before = poll();
     wait::until("the unload", || poll() == before && prefetch().hit_chunks == 0 && unloads(&sandbox) == 1).unwrap();
     wait::until("closed cache files", || open_files(daemon.pid().as_raw(), ".blob.data") == 0).unwrap();
-    let (idle, requests) = (prefetch(), registry.requests());
+    let (idle, requests) = (prefetch(), registry.requests().len());
     assert!(idle.unused_chunks > 0 && poll() == before && loads(&sandbox) == 0);
 
     assert!(root.join("small").is_dir());
     assert_eq!((loads(&sandbox), prefetch()), (1, idle.clone()));
     wait::until("the second unload", || unloads(&sandbox) == 2).unwrap();
-    assert_eq!(registry.requests(), requests, "a load is no reason to prefetch");
+    assert_eq!(registry.requests().len(), requests, "a load is no reason to prefetch");
     super::fixture::describe(&root);
     assert!(prefetch().hit_chunks >= idle.unused_chunks, "prefetched before the unload, read after it");
 }
@@ -110,19 +112,20 @@ fn successor_loads_image_for_its_first_start() {
     if !can_mount() {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Plain);
+    let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, DEBUG);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    mount(&first, "/1", &sandbox.config(registry.backend()));
+    mount(&first, "/1", &sandbox.config(backend_of(&registry)));
     wait::until("the unload", || unloads(&sandbox) == 1).unwrap();
-    let requests = registry.requests();
+    let requests = registry.requests().len();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
     let root = std::fs::metadata(sandbox.mnt().join("1")).unwrap();
     let bootstrap = Bootstrap::open(std::fs::read(file("v6-none", "bootstrap")).unwrap()).unwrap();
     let attr = bootstrap.attr(bootstrap.root()).unwrap();
     assert_eq!((root.len(), root.nlink(), root.mtime()), (attr.size, attr.nlink.into(), attr.mtime));
-    assert_eq!((loads(&sandbox), registry.requests()), (0, requests));
+    assert_eq!((loads(&sandbox), registry.requests().len()), (0, requests));
     assert_eq!(open_files(holder.status().unwrap().pid.unwrap(), ".blob.data"), 0);
 
     std::fs::read(sandbox.mnt().join("1/sizes/m1")).unwrap();
@@ -139,10 +142,11 @@ fn containers_load_image_and_prefetch_start() {
     if !can_mount() {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-prefetch", Mode::Plain);
+    let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, DEBUG);
     let (holder, client) = (HolderClient::of(&sandbox.path("api.sock")), first.client());
-    let (bootstrap, config) = (file("v6-prefetch", "bootstrap"), sandbox.config(registry.backend()));
+    let (bootstrap, config) = (file("v6-prefetch", "bootstrap"), sandbox.config(backend_of(&registry)));
     let report = |containers| {
         let change = CacheChange { containers: [("/1".to_owned(), containers)].into(), ..CacheChange::default() };
         block_on(client.change_cache(&change)).unwrap();
@@ -175,9 +179,10 @@ fn root_mount_and_copy_keep_cache_files() {
     if !can_mount() {
         return;
     }
-    let (mut registry, one, other) =
-        (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new(), Sandbox::new());
-    let config = one.config(registry.backend());
+    let mut registry = registry_of("v6-none", Mode::Plain);
+    let one = Sandbox::new();
+    let other = Sandbox::new();
+    let config = one.config(backend_of(&registry));
     let daemons = [(&one, "/"), (&other, "/1")].map(|(sandbox, mountpoint)| {
         let daemon = sandbox.start(DEBUG);
         mount(&daemon, mountpoint, &config);

@@ -6,18 +6,19 @@ use std::time::{Duration, Instant};
 
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::fixture::file;
 use super::readers::{ReadMethod, reader};
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of, stalled_reads};
 use super::{assert_tree, block_on, start_with_registry};
 
 /// Starts a reader of each kind on its own cold file, and waits until all block.
-fn blocked(sandbox: &Sandbox, registry: &TestRegistry) -> Vec<(ReadMethod, Child)> {
-    registry.set(Behavior::Stall);
+fn blocked(sandbox: &Sandbox, registry: &MockRegistry) -> Vec<(ReadMethod, Child)> {
+    registry.set(Mode::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "modes/suid", "sizes/random300k", "hard/big1"];
     let readers: Vec<(ReadMethod, Child)> =
         ReadMethod::ALL.into_iter().zip(files).map(|(how, path)| (how, how.read(&sandbox.mnt().join(path)))).collect();
@@ -40,7 +41,7 @@ fn blocked_readers_are_killable() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let _daemon = start_with_registry(&sandbox, &registry);
     for (how, mut reader) in blocked(&sandbox, &registry) {
@@ -51,7 +52,7 @@ fn blocked_readers_are_killable() {
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{how:?} did not wait");
     }
     // The killed readers leave no chunks claimed.
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert_tree(&sandbox.mnt());
 }
 
@@ -60,7 +61,7 @@ fn daemon_kill_fails_readers_promptly() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut daemon = start_with_registry(&sandbox, &registry);
     let readers = blocked(&sandbox, &registry);
@@ -88,9 +89,9 @@ fn daemon_kill_leaves_no_bad_state() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["fs_prefetch"] = serde_json::json!({"enable": true});
     std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
     let (bootstrap, config) = (file("v6-none", "bootstrap"), sandbox.path("config.json"));
@@ -149,16 +150,16 @@ fn unmount_succeeds_with_pending_reads() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+    let registry = registry_of("v6-none", Mode::Stall);
     let sandbox = Sandbox::new();
     let daemon = sandbox.start(&[]);
-    let config = sandbox.config(registry.backend()).to_string();
+    let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     let began = Instant::now();
     block_on(daemon.client().mount("/1", &request)).unwrap();
     assert!(began.elapsed() < HALF_DEADLINE, "mount: {:?}", began.elapsed());
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
-    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
+    wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
     let began = Instant::now();
     block_on(daemon.client().umount("/1")).unwrap();
     assert!(began.elapsed() < HALF_DEADLINE, "unmount: {:?}", began.elapsed());
@@ -167,6 +168,6 @@ fn unmount_succeeds_with_pending_reads() {
     block_on(daemon.client().mount("/1", &request)).unwrap();
     waiting.kill().unwrap();
     waiting.wait().unwrap();
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert_eq!(std::fs::read(sandbox.mnt().join("1/sizes/m1")).unwrap().len(), 1 << 20);
 }

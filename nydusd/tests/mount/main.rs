@@ -28,11 +28,12 @@ use std::time::Instant;
 use daemon::{HALF_DEADLINE, Sandbox, can_mount};
 use fixture::{describe, differences, file, manifest};
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use nydusd::api::types::DaemonState;
 use readers::reader;
-use registry::{Behavior, TestRegistry};
+use registry::{backend_of, registry_of, stalled_reads};
 
 /// Known differences between directory builds of `base` and their source; see the fixtures' README.
 const DIR_BUILD_DIFFS: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym", "nlink:/hard/sym-link2"];
@@ -243,8 +244,8 @@ fn bad_bootstrap_is_reported_at_startup() {
 }
 
 /// Starts a daemon whose blobs come from `registry`.
-fn start_with_registry<'a>(sandbox: &'a Sandbox, registry: &TestRegistry) -> daemon::Daemon<'a> {
-    sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.config(registry.backend()))
+fn start_with_registry<'a>(sandbox: &'a Sandbox, registry: &MockRegistry) -> daemon::Daemon<'a> {
+    sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.config(backend_of(registry)))
 }
 
 /// Returns the regular files above 4 KiB, largest first.
@@ -269,7 +270,7 @@ fn parallel_readers_share_fetches() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let _daemon = start_with_registry(&sandbox, &registry);
     let expected = manifest("manifest-base.jsonl");
@@ -280,7 +281,7 @@ fn parallel_readers_share_fetches() {
     for tree in &trees {
         assert_eq!(differences(tree, &expected, DIR_BUILD_DIFFS), Vec::<String>::new());
     }
-    let requests = registry.requests();
+    let requests = registry.requests().len();
     assert!(requests < 100, "{requests} requests for a blob of 10 MB");
 }
 
@@ -289,16 +290,16 @@ fn stalled_backend_blocks_only_cold_reads() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let daemon = start_with_registry(&sandbox, &registry);
     let files = large_files(&sandbox.mnt());
     let (cold, warm) = (&files[0], &files[files.len() - 1]);
     let expected = std::fs::read(warm).unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
-    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
+    wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
     wait::until("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
     // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
@@ -316,7 +317,7 @@ fn stalled_backend_blocks_only_cold_reads() {
     // The other readers were blocked all along.
     assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", sandbox.log());
 
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     for mut reader in blocked {
         assert!(reader.wait().unwrap().success());
     }
@@ -328,11 +329,11 @@ fn shutdown_completes_with_pending_reads() {
         return;
     }
     for how in ["SIGTERM", "exit", "SIGINT"] {
-        let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+        let registry = registry_of("v6-none", Mode::Stall);
         let sandbox = Sandbox::new();
         let mut daemon = start_with_registry(&sandbox, &registry);
         let mut blocked = reader(&large_files(&sandbox.mnt())[0]);
-        wait::until("a stalled request", || registry.stalled() > 0).unwrap();
+        wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
         let began = Instant::now();
         match how {
             "exit" => block_on(daemon.client().exit()).unwrap(),
@@ -409,13 +410,13 @@ fn corrupt_registry_fails_reads_until_repaired() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Corrupt);
+    let registry = registry_of("v6-none", Mode::Corrupt);
     let sandbox = Sandbox::new();
     let _daemon = start_with_registry(&sandbox, &registry);
     let path = &large_files(&sandbox.mnt())[0];
     let error = std::fs::read(path).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EIO as i32));
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert_tree(&sandbox.mnt());
 }
 
@@ -451,9 +452,9 @@ fn prefetch_fetches_everything_without_readers() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4});
     let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     wait::until("the prefetch to end", || {
@@ -461,7 +462,7 @@ fn prefetch_fetches_everything_without_readers() {
         cache.prefetch_end_time_secs > 0 && cache.prefetch_data_amount > 0
     })
     .unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     assert_tree(&sandbox.mnt());
 }
 

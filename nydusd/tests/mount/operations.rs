@@ -7,6 +7,7 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::failover::HolderClient;
 
@@ -14,7 +15,7 @@ use super::daemon::{Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::identity::Overlay;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{block_on, large_files};
 
 fn holder_pid(sandbox: &Sandbox) -> Pid {
@@ -49,12 +50,13 @@ fn successor_survives_removed_files() {
     if !can_mount() || !has_programs(&["openssl"]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Plain);
+    let sandbox = Sandbox::new();
     let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey ed25519 -nodes -keyout ca.key -out ca.pem -subj /CN=ca".split(' '));
     assert!(openssl.current_dir(sandbox.path("")).output().unwrap().status.success());
-    let mut backend = registry.backend();
+    let mut backend = backend_of(&registry);
     backend["config"]["ca_cert_files"] = serde_json::json!([sandbox.path("ca.pem")]);
     mount(&first, "/1", &sandbox.config(backend));
 

@@ -3,13 +3,14 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::{ReadMethod, reader};
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of, stalled_reads};
 use super::{DIR_BUILD_DIFFS, assert_tree, block_on, start_with_registry};
 
 #[test]
@@ -19,9 +20,9 @@ fn mount_and_metadata_need_no_registry() {
     }
     // With a chunk table in the bootstrap, and with one in the blob, which the first read fetches.
     for (variant, path) in [("v6-none", "sizes/m1"), ("v6-zran", "sizes/m1"), ("v6-batch", "sizes/m1")] {
-        let registry = TestRegistry::serve(file(variant, "blobs"), Behavior::Stall);
+        let registry = registry_of(variant, Mode::Stall);
         let sandbox = Sandbox::new();
-        let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(registry.backend()));
+        let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(backend_of(&registry)));
         let mut seen = 0;
         let mut todo = vec![sandbox.mnt()];
         while let Some(dir) = todo.pop() {
@@ -34,8 +35,8 @@ fn mount_and_metadata_need_no_registry() {
             }
         }
         assert!(seen > 100, "{variant}: {seen}");
-        assert_eq!(registry.stalled(), 0, "{variant}");
-        registry.set(Behavior::Serve);
+        assert_eq!(stalled_reads(&registry), 0, "{variant}");
+        registry.set(Mode::Plain);
         std::fs::read(sandbox.mnt().join(path)).unwrap();
         assert!(registry.lengths().iter().any(|length| *length > 1), "{variant}");
     }
@@ -47,16 +48,16 @@ fn reads_wait_for_registry_to_start() {
         return;
     }
     for variant in ["v6-none", "v6-zran"] {
-        let mut registry = TestRegistry::serve(file(variant, "blobs"), Behavior::Serve);
+        let mut registry = registry_of(variant, Mode::Plain);
         registry.stop();
         let sandbox = Sandbox::new();
-        let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(registry.backend()));
+        let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(backend_of(&registry)));
         assert!(std::fs::metadata(sandbox.mnt().join("sizes/m1")).is_ok());
         let mut waiting = reader(&sandbox.mnt().join("sizes/m1"));
         // Time is the subject: the outage outlasts the first retries.
         std::thread::sleep(Duration::from_millis(1500));
         assert!(waiting.try_wait().unwrap().is_none(), "{variant}: a cold read did not wait");
-        registry.start();
+        registry.restart().unwrap();
         assert!(waiting.wait().unwrap().success(), "{variant}\n{}", sandbox.log());
     }
 }
@@ -66,9 +67,9 @@ fn long_outage_fails_reads_then_recovers() {
     if !can_mount() {
         return;
     }
-    let mut registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let mut registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["read_deadline"] = 5.into();
     let daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     let warm = sandbox.mnt().join("sizes/random300k");
@@ -92,7 +93,7 @@ fn long_outage_fails_reads_then_recovers() {
     assert!(took > Duration::from_secs(2) && took < HALF_DEADLINE, "the deadline is 5 s instead of 60: {took:?}");
     let log = sandbox.log();
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("library/test")), "{log}");
-    registry.start();
+    registry.restart().unwrap();
 
     assert_tree(&sandbox.mnt());
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
@@ -105,12 +106,12 @@ fn cold_read_fails_at_deadline() {
     }
     let deadline = Duration::from_secs(6);
     let check = |how: ReadMethod, requests: u32, down: bool| {
-        let mut registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall);
+        let mut registry = registry_of("v6-none", Mode::Stall);
         if down {
             registry.stop();
         }
         let sandbox = Sandbox::new();
-        let mut config = sandbox.config(registry.backend());
+        let mut config = sandbox.config(backend_of(&registry));
         config["read_deadline"] = deadline.as_secs().into();
         let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
         let began = Instant::now();
@@ -137,7 +138,7 @@ fn flapping_registry_fails_no_read() {
     if !can_mount() {
         return;
     }
-    let mut registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let mut registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let _daemon = start_with_registry(&sandbox, &registry);
     let mnt = sandbox.mnt();
@@ -147,7 +148,7 @@ fn flapping_registry_fails_no_read() {
     for _ in 0..6 {
         registry.stop();
         std::thread::sleep(Duration::from_millis(150));
-        registry.start();
+        registry.restart().unwrap();
         std::thread::sleep(Duration::from_millis(150));
     }
     assert_eq!(reading.join().unwrap(), Vec::<String>::new(), "{}", sandbox.log());

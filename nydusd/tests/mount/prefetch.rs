@@ -1,13 +1,14 @@
 //! Startup prefetch, from recorded profiles and from the image's prefetch table.
 
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::api::types::PrefetchMetrics;
 use serde_json::json;
 
 use super::daemon::{Daemon, Sandbox, can_mount};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on, start_with_registry};
 
 fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
@@ -19,7 +20,7 @@ fn second_start_prefetches_profile() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut daemon = start_with_registry(&sandbox, &registry);
     for name in ["hard/big1", "sizes/m1"] {
@@ -63,15 +64,16 @@ fn first_start_prefetches_image_table() {
         ("startup_prefetch", json!(false), false),
         ("startup_prefetch", json!(null), true),
     ] {
-        let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
-        let mut config = sandbox.config(registry.backend());
+        let registry = registry_of("v6-prefetch", Mode::Plain);
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.config(backend_of(&registry));
         config[key] = value;
         let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
             wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
         } else {
             assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
-            assert_eq!(registry.requests(), 0, "{key}");
+            assert_eq!(registry.requests().len(), 0, "{key}");
         }
     }
 }
@@ -82,9 +84,9 @@ fn root_prefetch_table_needs_enabled_prefetch() {
         return;
     }
     for prefetch in [json!(null), json!({"enable": true, "prefetch_all": false})] {
-        let (registry, sandbox) =
-            (TestRegistry::serve(file("v6-prefetch-root", "blobs"), Behavior::Serve), Sandbox::new());
-        let mut config = sandbox.config(registry.backend());
+        let registry = registry_of("v6-prefetch-root", Mode::Plain);
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.config(backend_of(&registry));
         config["fs_prefetch"] = prefetch.clone();
         let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
         if prefetch.is_null() {
@@ -106,16 +108,16 @@ fn warm_up_runs_and_bad_profile_is_ignored() {
     of_another_image.extend((0..8192u64).flat_map(u64::to_le_bytes));
     of_another_image.extend(crc32c::crc32c(&of_another_image).to_le_bytes());
     for profile in [of_another_image, vec![0xff; 20 << 20]] {
-        let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
-        let repository =
-            format!("registry {}, repository library/test", registry.backend()["config"]["host"].as_str().unwrap());
+        let registry = registry_of("v6-none", Mode::Stall);
+        let sandbox = Sandbox::new();
+        let repository = format!("registry {}, repository library/test", registry.host);
         let name = nydus_rafs::Algorithm::Sha256.digest(repository.as_bytes()).to_string();
         let path = sandbox.path("cache/profiles").join(&name[..32]);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &profile).unwrap();
         let daemon = start_with_registry(&sandbox, &registry);
-        wait::until("a request that no reader made", || registry.requests() > 0).unwrap();
-        registry.set(Behavior::Serve);
+        wait::until("a request that no reader made", || !registry.requests().is_empty()).unwrap();
+        registry.set(Mode::Plain);
         wait::until("its answer", || !registry.lengths().is_empty()).unwrap();
         assert_eq!(registry.lengths(), [1]);
         assert_tree(&sandbox.mnt());

@@ -6,13 +6,14 @@ use std::process::{Child, Command};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::failover::HolderClient;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of, stalled_reads};
 use super::start_with_registry;
 
 /// Reads one cold page by a fault, by a fault with read-ahead or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
@@ -54,9 +55,10 @@ fn only_fatal_signal_ends_read() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Stall);
+    let sandbox = Sandbox::new();
     let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
-    mount(&first, "/1", &sandbox.config(registry.backend()));
+    mount(&first, "/1", &sandbox.config(backend_of(&registry)));
     let start = |way, name: &str| signalled(way, &sandbox.mnt().join("1").join(name));
     let survivors = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
     ends_by(start("fault", "sizes/m3_5"), Signal::SIGKILL);
@@ -66,7 +68,7 @@ fn only_fatal_signal_ends_read() {
     let inherited = start("fault", "sizes/m1plus1");
     kill_and_wait(&holder);
     ends_by(inherited, Signal::SIGKILL);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     for mut reader in survivors {
         assert_eq!(reader.wait().unwrap().code(), Some(0));
     }
@@ -79,14 +81,15 @@ fn fetch_outlives_its_reader() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Stall);
+    let sandbox = Sandbox::new();
     let daemon = start_with_registry(&sandbox, &registry);
     let reader = signalled("direct", &sandbox.mnt().join("sizes/m1"));
-    wait::until("a stalled request", || registry.stalled() > 0).unwrap();
+    wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
     ends_by(reader, Signal::SIGKILL);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     wait::until("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
 }
 
@@ -95,13 +98,14 @@ fn reader_outside_pid_namespace_is_killable() {
     if !can_mount() || !has_programs(&["python3", "unshare"]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Stall);
+    let sandbox = Sandbox::new();
     let mut command = Command::new("unshare");
     command.args(["--pid", "--kill-child", env!("CARGO_BIN_EXE_nydusd")]);
-    let _daemon = sandbox.start_as(command, &file("v6-none", "bootstrap"), &sandbox.config(registry.backend()));
+    let _daemon = sandbox.start_as(command, &file("v6-none", "bootstrap"), &sandbox.config(backend_of(&registry)));
     let mut survivor = signalled("fault", &sandbox.mnt().join("sizes/m1"));
     ends_by(signalled("fault", &sandbox.mnt().join("sizes/m3_5")), Signal::SIGKILL);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert_eq!(survivor.wait().unwrap().code(), Some(0));
 }
 
@@ -110,8 +114,9 @@ fn reader_with_timer_fails_at_deadline() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
-    let mut config = sandbox.config(registry.backend());
+    let registry = registry_of("v6-none", Mode::Stall);
+    let sandbox = Sandbox::new();
+    let mut config = sandbox.config(backend_of(&registry));
     config["read_deadline"] = 5.into();
     let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     let mut fault = timed("fault", &sandbox.mnt().join("sizes/m1"));

@@ -7,13 +7,14 @@ use std::process::Command;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on};
 
 const FILES: [&str; 3] = ["sizes/m3_5", "sizes/m1", "sizes/m1plus1"];
@@ -41,16 +42,17 @@ fn parked_reads_block_nothing_and_survive_failover() {
     if !can_mount() {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Plain);
+    let sandbox = Sandbox::new();
     let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["amplify_io"] = 0.into();
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
     let mut other = sandbox.localfs(&file("v6-none", "blobs"));
     other["device"]["cache"]["config"]["work_dir"] = serde_json::json!(sandbox.path("other"));
     mount(&first, "/other", &other);
     let cached = std::fs::read(sandbox.mnt().join("1/hl-in-root")).unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let waiting = preload(&sandbox.mnt().join("1")) + preload(&sandbox.mnt().join("2"));
     assert!(waiting > 2048);
     for _ in 0..2 {
@@ -62,7 +64,7 @@ fn parked_reads_block_nothing_and_survive_failover() {
         wait_for_reads(&first, waiting);
         kill_and_wait(&holder);
     }
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     wait_for_reads(&first, 0);
     ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
@@ -76,12 +78,13 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     if !can_mount() || !has_programs(&[&released]) {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Stall);
+    let sandbox = Sandbox::new();
     let mut command = Command::new(&released);
     command.env(VARIABLE, ON);
     let (mut first, holder) = (sandbox.spawn_as(command, &[]), HolderClient::of(&sandbox.path("api.sock")));
     wait::until("the API", || block_on(first.client().info()).is_ok()).unwrap();
-    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &sandbox.config(registry.backend())));
+    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &sandbox.config(backend_of(&registry))));
     let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
     let (before, current) = (number(), Path::new(env!("CARGO_BIN_EXE_nydusd")));
     let waiting = preload(&sandbox.mnt().join("1"));
@@ -97,7 +100,7 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     wait_for_reads(&first, 1024);
     holder.upgrade(current).unwrap();
     wait_for_reads(&first, waiting);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
     end(&sandbox, &holder);
@@ -114,7 +117,8 @@ fn blocked_threads_use_little_memory() {
     if !can_mount() {
         return;
     }
-    let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve), Sandbox::new());
+    let registry = registry_of("v6-none", Mode::Plain);
+    let sandbox = Sandbox::new();
     let daemon = sandbox.start(&[]);
     let megabytes = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.pid())).unwrap();
@@ -123,16 +127,16 @@ fn blocked_threads_use_little_memory() {
     };
     // The second round reuses the memory that the first has freed.
     for name in ["1", "2"] {
-        let mut config = sandbox.config(registry.backend());
+        let mut config = sandbox.config(backend_of(&registry));
         config["amplify_io"] = 0.into();
         config["device"]["cache"]["config"]["work_dir"] = serde_json::json!(sandbox.path(name));
-        registry.set(Behavior::Serve);
+        registry.set(Mode::Plain);
         mount(&daemon, &format!("/{name}"), &config);
         std::fs::read(sandbox.mnt().join(name).join("hl-in-root")).unwrap();
-        registry.set(Behavior::Stall);
+        registry.set(Mode::Stall);
         wait_for_reads(&daemon, preload(&sandbox.mnt().join(name)));
         assert!(megabytes() < 160, "{} MiB for 256 threads", megabytes());
-        registry.set(Behavior::Serve);
+        registry.set(Mode::Plain);
         wait_for_reads(&daemon, 0);
         wait::until("the memory to be given back", || megabytes() < 32).unwrap();
     }

@@ -3,9 +3,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fs;
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Query, State};
@@ -15,6 +13,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine as _;
 use futures::StreamExt as _;
+use nydus_test_support::wait;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -64,19 +63,16 @@ fn secret(registry: &Registry, number: usize) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {".dockerconfigjson": config}})
 }
 
-async fn until(what: &str, fixture: &Fixture, mut done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !tokio::task::block_in_place(&mut done) {
-        assert!(began.elapsed() < Duration::from_secs(120), "waiting for {what}:\n{}", fixture.log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+fn until(what: &str, fixture: &Fixture, done: impl FnMut() -> bool) {
+    let waited = tokio::task::block_in_place(|| wait::until(what, done));
+    waited.unwrap_or_else(|error| panic!("{error}:\n{}", fixture.log()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotated_secret_heals_reported_failures() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
-    let registry = Registry::start(golden.blobs()).await;
+    let registry = Registry::start(&golden.blobs());
     let (rotate, current) = watch::channel(secret(&registry, 1));
     let api = Api { secret: current, events: Arc::default() };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
@@ -93,13 +89,13 @@ async fn rotated_secret_heals_reported_failures() {
     ));
     fs::write(&kubeconfig, format!("users: [{TOKEN}")).expect("written");
     fixture.start().await;
-    until("the warning", &fixture, || fixture.log().contains("is not a valid kubeconfig")).await;
+    until("the warning", &fixture, || fixture.log().contains("is not a valid kubeconfig"));
     let config = json!({
         "current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
         "clusters": [{"name": "c", "cluster": {"server": server}}], "users": [{"name": "u", "user": {"token": TOKEN}}],
     });
     fs::write(&kubeconfig, config.to_string()).expect("written");
-    until("the list", &fixture, || fixture.log().contains("count=1")).await;
+    until("the list", &fixture, || fixture.log().contains("count=1"));
 
     let reference = registry.image();
     let image = pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &reference)]).await;
@@ -107,14 +103,14 @@ async fn rotated_secret_heals_reported_failures() {
     let all = files(at.path());
     assert!(fs::read(&all[0]).is_ok(), "the pull had no credential, but the Secret has one");
 
-    registry.current.store(2, SeqCst);
+    registry.rotate(2);
     let cold = all.get(tokio::task::block_in_place(|| readable(&all))).expect("a read fails").clone();
     let metrics = crate::cache::metrics(&system).await;
     assert!(
         metrics.get(&format!("nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}}")).is_some(),
         "{metrics:?}"
     );
-    until("the Event", &fixture, || !api.events.lock().expect("not poisoned").is_empty()).await;
+    until("the Event", &fixture, || !api.events.lock().expect("not poisoned").is_empty());
     let event = api.events.lock().expect("not poisoned")[0].clone();
     assert_eq!((&event["reason"], &event["involvedObject"]["name"]), (&json!("ImageReadFailed"), &json!("n1")));
     assert!(
@@ -123,7 +119,7 @@ async fn rotated_secret_heals_reported_failures() {
     );
 
     rotate.send_replace(secret(&registry, 2));
-    until("the new password", &fixture, || fs::read(&cold).is_ok()).await;
+    until("the new password", &fixture, || fs::read(&cold).is_ok());
     let whole = at.path().to_path_buf();
     blocking(move || golden.compare(&whole)).await;
     for secret in [password(1), password(2), TOKEN.to_owned()] {

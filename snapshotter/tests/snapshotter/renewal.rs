@@ -3,26 +3,17 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use crate::fixture::{self, Fixture, labels, mounted};
 use crate::golden::{Golden, pull_as};
-use axum::Router;
-use axum::body::Body;
-use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE, WWW_AUTHENTICATE};
-use axum::response::Response;
 use base64::Engine as _;
+use nydus_test_support::registry::{ANY, MockRegistry};
+
+const REPOSITORY: &str = "team/golden";
 
 /// A registry with token authentication that accepts only the current password and token.
-#[derive(Clone)]
-pub(crate) struct Registry {
-    host: String,
-    pub(crate) current: Arc<AtomicUsize>,
-    blobs: PathBuf,
-}
+pub(crate) struct Registry(MockRegistry);
 
 fn auth(number: usize) -> String {
     base64::engine::general_purpose::STANDARD.encode(format!("puller:{}", password(number)))
@@ -33,17 +24,20 @@ pub(crate) fn password(number: usize) -> String {
 }
 
 impl Registry {
-    pub(crate) async fn start(blobs: PathBuf) -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
-        let host = listener.local_addr().expect("bound").to_string();
-        let registry = Self { host, current: Arc::new(AtomicUsize::new(1)), blobs };
-        let router = Router::new().fallback(handle).with_state(registry.clone());
-        tokio::spawn(async move { axum::serve(listener, router).await });
+    pub(crate) fn start(blobs: &Path) -> Self {
+        let registry = Self(MockRegistry::with_files(REPOSITORY, blobs).expect("read"));
+        registry.rotate(1);
         registry
     }
 
+    /// Makes this password the current one, and revokes the token of the last.
+    pub(crate) fn rotate(&self, number: usize) {
+        self.0.issue_token(&format!("token-{number}"), Some(&format!("Basic {}", auth(number))));
+        self.0.only(ANY, &format!("Bearer token-{number}"));
+    }
+
     pub(crate) fn image(&self) -> String {
-        format!("{}/team/golden:1", self.host)
+        format!("{}/{REPOSITORY}:1", self.0.host)
     }
 
     pub(crate) fn template(&self) -> String {
@@ -54,41 +48,8 @@ impl Registry {
     }
 
     pub(crate) fn docker_config(&self, number: usize) -> String {
-        format!(r#"{{"auths":{{"{}":{{"auth":"{}"}}}}}}"#, self.host, auth(number))
+        format!(r#"{{"auths":{{"{}":{{"auth":"{}"}}}}}}"#, self.0.host, auth(number))
     }
-}
-
-async fn handle(State(registry): State<Registry>, request: Request) -> Response {
-    let authorization = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let current = registry.current.load(SeqCst);
-    let reply = Response::builder();
-    let path = request.uri().path();
-    if path == "/token" {
-        let right = authorization == format!("Basic {}", auth(current));
-        let body = if right { format!(r#"{{"token":"token-{current}","expires_in":300}}"#) } else { "{}".to_owned() };
-        return reply.status(if right { 200 } else { 401 }).body(Body::from(body)).expect("a reply");
-    }
-    if authorization != format!("Bearer token-{current}") {
-        let challenge = format!(
-            r#"Bearer realm="http://{}/token",service="golden",scope="repository:team/golden:pull""#,
-            registry.host
-        );
-        return reply.status(401).header(WWW_AUTHENTICATE, challenge).body(Body::empty()).expect("a reply");
-    }
-    let Some(bytes) = path.rsplit_once("sha256:").and_then(|(_, blob)| fs::read(registry.blobs.join(blob)).ok()) else {
-        return reply.status(404).body(Body::empty()).expect("a reply");
-    };
-    let range = request.headers().get(RANGE).and_then(|value| value.to_str().ok()?.strip_prefix("bytes="));
-    let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
-        return reply.body(Body::from(bytes)).expect("a reply");
-    };
-    let (first, last): (usize, usize) = (first.parse().expect("a number"), last.parse().expect("a number"));
-    let last = last.min(bytes.len() - 1);
-    reply
-        .status(206)
-        .header(CONTENT_RANGE, format!("bytes {first}-{last}/{}", bytes.len()))
-        .body(Body::from(bytes[first..=last].to_vec()))
-        .expect("a reply")
 }
 
 /// Returns the non-empty regular files below `at`, sorted.
@@ -122,7 +83,7 @@ pub(crate) async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send +
 async fn ready(flags: &[&str]) -> Option<(Fixture, Golden, Registry)> {
     let nydusd = fixture::nydusd()?;
     let golden = Golden::unpack();
-    let registry = Registry::start(golden.blobs()).await;
+    let registry = Registry::start(&golden.blobs());
     let fixture = Fixture::new(&nydusd, &registry.template(), flags).await;
     let docker = fixture.dir.path().join("docker");
     fs::create_dir(&docker).expect("made");
@@ -137,7 +98,7 @@ async fn dedicated_daemon_renews_credential() {
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
     let image = pull_as(&mut fixture, &golden, "one", &named).await;
     let at = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
-    registry.current.store(2, SeqCst);
+    registry.rotate(2);
     fs::write(fixture.dir.path().join("docker/config.json"), registry.docker_config(2)).expect("written");
     let whole = at.path().to_path_buf();
     blocking(move || golden.compare(&whole)).await;
@@ -155,7 +116,7 @@ async fn mount_outlives_its_credential() {
     assert!(fs::read(&all[0]).is_ok(), "the first credential is good");
 
     // Revoked and not yet replaced: each read fails, and the failure is not cached.
-    registry.current.store(2, SeqCst);
+    registry.rotate(2);
     let waiting = all.clone();
     let started = Instant::now();
     let before = blocking(move || readable(&waiting)).await;
@@ -175,7 +136,7 @@ async fn mount_outlives_its_credential() {
     assert_eq!(config.metadata().expect("stat").permissions().mode() & 0o777, 0o600);
 
     // Revoked again, and another pull of the repository brings a new one in its labels.
-    registry.current.store(3, SeqCst);
+    registry.rotate(3);
     let waiting = rest.clone();
     let again = blocking(move || readable(&waiting)).await;
     assert!(again < rest.len(), "nothing was cold any more");

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nydus_test_support::mirror::Mirror;
+use nydus_test_support::registry::Sent;
 use nydus_test_support::wait;
 use nydus_tests::cluster::crowd::{Blob, Crowd, PIECE, Timing, in_parallel};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::registry::blob_server::Sent;
 use serde_json::{Value, json};
 
 use super::row::Kind;

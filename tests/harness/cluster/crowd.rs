@@ -1,4 +1,4 @@
-//! Many mirrors with default settings in a [`VirtualNet`], with a [`BlobServer`] as their registry.
+//! Many mirrors with default settings in a [`VirtualNet`], with a [`MockRegistry`] as their registry.
 //!
 //! Readers connect over their node's loopback and only compare bytes, which leaves the CPU to the mirrors.
 
@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::wait;
 
 use crate::cluster::network::VirtualNet;
 use crate::cluster::{SECRET, noise};
 use crate::process::run;
-use crate::registry::blob_server::BlobServer;
 use crate::scratch::Scratch;
 
 /// The size of a piece.
@@ -63,7 +63,7 @@ pub struct Crowd {
     /// The nodes, by their number.
     pub members: Vec<Member>,
     /// The registry.
-    pub registry: BlobServer,
+    pub registry: MockRegistry,
     /// The network.
     pub net: VirtualNet,
     scratch: Scratch,
@@ -76,7 +76,7 @@ impl Crowd {
         net.pin_neighbors()?;
 
         let mirrors = members.iter().map(|_| None).collect();
-        let mut crowd = Self { mirrors, members, registry: BlobServer::start(net.gateway())?, net, scratch };
+        let mut crowd = Self { mirrors, members, registry: MockRegistry::start_at(net.gateway())?, net, scratch };
         crowd.start_missing()?;
         Ok(crowd)
     }

@@ -19,12 +19,11 @@ use axum::http::header::{AUTHORIZATION, LOCATION, RANGE, TRANSFER_ENCODING, WWW_
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use nydus_backend::credentials::Credential;
+use nydus_test_support::authority::Authority;
 use serde_json::json;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::{ServerConfig, crypto};
+use tokio_rustls::rustls::crypto;
 
 use crate::registry::auth_quirk::{AuthQuirk, H2Fault};
-use crate::registry::authority::Authority;
 use crate::registry::fault_injector::{FaultInjector, ResponseFault, is_mirror};
 use crate::registry::response_quirk::ResponseQuirk;
 use crate::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingProxy, Traffic};
@@ -115,7 +114,7 @@ impl AuthProxy {
     pub async fn start_at(address: Ipv4Addr, upstream: &str, authority: &Authority, speed: LinkSpeed) -> Result<Self> {
         // Another test in this process may have installed it.
         drop(crypto::ring::default_provider().install_default());
-        let acceptor = TlsAcceptor::from(authority.server()?);
+        let acceptor = authority.acceptor(&[])?;
         let (registry, tokens, store) = (
             TlsListener::listen(&acceptor).await?,
             TlsListener::listen(&acceptor).await?,
@@ -153,9 +152,7 @@ impl AuthProxy {
             let router = router.with_state(Arc::clone(&shared));
             tokio::spawn(async move { axum::serve(tls, router).await });
         }
-        let mut http2 = ServerConfig::clone(&*authority.server()?);
-        http2.alpn_protocols = vec![b"h2".to_vec()];
-        let address = h2_server::listen(TlsAcceptor::from(Arc::new(http2)), Arc::clone(&shared)).await?;
+        let address = h2_server::listen(authority.acceptor(&[b"h2"])?, Arc::clone(&shared)).await?;
         shared.h2_store.get_or_init(|| format!("https://localhost:{}", address.port()));
         Ok(Self { host: links[0].host.clone(), counters, links, shared })
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::authority::Authority;
 use serde_json::{Value, json};
 
 use crate::image::{self, Layer, debian};
@@ -16,7 +17,6 @@ use crate::node::{Node, Private, Setup};
 use crate::process::{nydusify, run};
 use crate::registry::Registry;
 use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
-use crate::registry::authority::Authority;
 use crate::scratch::Scratch;
 
 /// The image's repository.

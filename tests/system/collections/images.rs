@@ -5,6 +5,8 @@ use std::os::unix::fs::FileExt as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_rafs::Algorithm;
+use nydus_test_support::authority::Authority;
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::hub::TOKEN;
 use nydus_tests::image::rawtar::{file, tar};
 use nydus_tests::image::{self, Layer};
@@ -13,8 +15,6 @@ use nydus_tests::node::stack::Stack;
 use nydus_tests::process::nydusify;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
-use nydus_tests::registry::authority::Authority;
-use nydus_tests::registry::static_content::StaticRegistry;
 use serde_json::json;
 
 use super::*;
@@ -207,7 +207,8 @@ async fn private_model_pack_is_image() -> Result<()> {
     }
     let (mut site, mut files) = (Site::new("model-pack")?, model(7, 3 * MIB));
     files.push(("two wörds".into(), Content::of("x")));
-    let (registry, authority) = (StaticRegistry::start().await?, Authority::generate(&site.scratch.dir("ca")?)?);
+    let registry = MockRegistry::start();
+    let authority = Authority::generate(&site.scratch.dir("ca")?)?;
     let (proxy, repository) = (AuthProxy::start(&registry.host, &authority).await?, registry.repository("team/m"));
     let serve = |tag, kind: &str, files: &[(String, Content)]| {
         let layer = |(path, content): &(String, Content)| {

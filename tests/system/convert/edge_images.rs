@@ -10,6 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use futures::StreamExt;
 use nydus_backend::registry::Client;
+use nydus_test_support::registry::MockRegistry;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::tree::{self, Record, Table};
@@ -18,7 +19,6 @@ use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::static_content::StaticRegistry;
 use nydus_tests::scratch::Scratch;
 
 mod builder;
@@ -61,7 +61,7 @@ const CONCURRENCY: usize = 4;
 struct Fixture {
     containerd: Containerd,
     registry: Registry,
-    unvalidated: StaticRegistry,
+    unvalidated: MockRegistry,
     client: Client,
     /// The Unix time before the first image was unpacked.
     started: i64,
@@ -127,7 +127,7 @@ impl Fixture {
         }
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let unvalidated = StaticRegistry::start().await?;
+        let unvalidated = MockRegistry::start();
         let options = Options {
             plain_http: vec![registry.host.clone(), unvalidated.host.clone()],
             binary: nydus_tests::node::containerd::custom_binaries().pop(),

@@ -19,6 +19,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::Bootstrap;
+use nydus_test_support::registry::descriptor;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{self, smoke};
@@ -26,7 +27,6 @@ use nydus_tests::needs::Need;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::static_content::descriptor;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 

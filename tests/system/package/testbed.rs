@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nydus_rafs::Algorithm;
+use nydus_test_support::authority::Authority;
 use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
@@ -11,7 +12,6 @@ use nydus_tests::node::cri::Container;
 use nydus_tests::node::machine::{Machine, Network, WAIT_TIMEOUT};
 use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::authority::Authority;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use nydus_test_support::authority::Authority;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_tests::node::Private;
 use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
-use nydus_tests::registry::authority::Authority;
 use serde_json::Value;
 
 use super::*;

@@ -58,9 +58,9 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_and_private_content_is_not_served() -> Result<()> {
+    use nydus_test_support::authority::Authority;
     use nydus_tests::node::Private;
     use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
-    use nydus_tests::registry::authority::Authority;
 
     let Some(mut site) = Site::new("plain-closed")? else { return Ok(()) };
     let layers = [noise("sound", 3, 6 * MIB)?, noise("damaged", 4, 2 * MIB)?];

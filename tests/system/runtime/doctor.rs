@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use axum::http::StatusCode;
+use nydus_test_support::registry::{MockRegistry, descriptor};
 use nydus_test_support::wait;
 use nydus_tests::image::{self, estargz, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
@@ -13,7 +14,6 @@ use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{Process, bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault};
-use nydus_tests::registry::static_content::{StaticRegistry, descriptor};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 use tokio::net::{TcpListener, UnixListener};
@@ -153,7 +153,7 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
 
 /// Images that a converter does not make.
 async fn manifests(node: &Node) -> Result<()> {
-    let registry = StaticRegistry::start().await?;
+    let registry = MockRegistry::start();
     let plain = descriptor("application/vnd.oci.image.layer.v1.tar+gzip", b"absent");
     let mut estargz = plain.clone();
     estargz["annotations"] = json!({"containerd.io/snapshot/stargz/toc.digest": plain["digest"]});

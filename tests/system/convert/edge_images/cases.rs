@@ -6,8 +6,8 @@ mod paths;
 mod streams;
 mod whiteouts;
 
+use nydus_test_support::registry::Repository;
 use nydus_tests::image::rawtar::Entry;
-use nydus_tests::registry::static_content::StaticRepo;
 
 use super::builder::{Image, Layer};
 
@@ -37,7 +37,7 @@ pub(crate) enum Source {
     /// Pushed to a real registry.
     Pushed(Image),
     /// Served without validation.
-    Static(fn(&StaticRepo)),
+    Static(fn(&Repository)),
 }
 
 fn of(name: &'static str, verdict: Verdict, image: Image) -> Case {

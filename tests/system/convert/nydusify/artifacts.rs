@@ -7,13 +7,13 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::BlobRequest;
 use nydus_rafs::{Algorithm, Digest};
+use nydus_test_support::registry::{MockRegistry, descriptor};
 use nydus_tests::image::rawtar::{Entry, dir, file, symlink, tar};
 use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{Layer, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
 use nydus_tests::process::{nydusify, run};
-use nydus_tests::registry::static_content::{StaticRegistry, descriptor};
 use serde_json::{Value, json};
 
 use super::{Fixture, NEEDS};
@@ -92,13 +92,13 @@ impl Artifact {
 
 /// Converts from a registry that accepts any artifact, to `model:nydus` in a real one.
 struct Conversion {
-    source: StaticRegistry,
+    source: MockRegistry,
     fixture: Fixture,
 }
 
 impl Conversion {
     async fn new(purpose: &str) -> Result<Self> {
-        Ok(Self { source: StaticRegistry::start().await?, fixture: Fixture::new(purpose).await? })
+        Ok(Self { source: MockRegistry::start(), fixture: Fixture::new(purpose).await? })
     }
 
     /// Makes `artifact` the source, and returns its descriptor.

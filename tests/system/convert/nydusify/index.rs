@@ -2,10 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::BlobRequest;
+use nydus_test_support::registry::descriptor;
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::process::run;
-use nydus_tests::registry::static_content::descriptor;
 use serde_json::{Value, json};
 
 use super::{Fixture, NEEDS};

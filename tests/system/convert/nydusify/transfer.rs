@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use nydus_test_support::authority::Authority;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::auth_proxy::AuthProxy;
-use nydus_tests::registry::authority::Authority;
 
 use super::{Fixture, NEEDS};
 

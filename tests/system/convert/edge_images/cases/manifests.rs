@@ -1,7 +1,7 @@
 //! Images with inconsistent indexes, manifests and configs.
 
+use nydus_test_support::registry::Repository;
 use nydus_tests::image::rawtar::{file, tar};
-use nydus_tests::registry::static_content::StaticRepo;
 use serde_json::{Value, json};
 
 use super::{Case, Source, Verdict};
@@ -20,12 +20,12 @@ const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+
 const HOST: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 const OTHER: &str = "s390x";
 
-fn static_case(name: &'static str, verdict: Verdict, publish: fn(&StaticRepo)) -> Case {
+fn static_case(name: &'static str, verdict: Verdict, publish: fn(&Repository)) -> Case {
     Case { name, verdict, source: Source::Static(publish), arguments: &[] }
 }
 
 /// Adds the config and the only layer of an image; returns their descriptors.
-fn parts(repo: &StaticRepo, architecture: &str) -> (Value, Value) {
+fn parts(repo: &Repository, architecture: &str) -> (Value, Value) {
     let tar = tar(&[file("f", format!("{} for {architecture}", repo.name()))]);
     let layer = repo.blob(LAYER, &Layer::tar(&tar).into_stored());
     let diff_id = nydus_rafs::Algorithm::Sha256.digest(&tar);
@@ -36,7 +36,7 @@ fn parts(repo: &StaticRepo, architecture: &str) -> (Value, Value) {
     (repo.blob(CONFIG, config.to_string().as_bytes()), layer)
 }
 
-fn manifest(repo: &StaticRepo, architecture: &str) -> Value {
+fn manifest(repo: &Repository, architecture: &str) -> Value {
     let (config, layer) = parts(repo, architecture);
     json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]})
 }
@@ -46,14 +46,14 @@ fn index(entries: &[Value]) -> Value {
 }
 
 /// Returns an index entry for the image of `architecture` that claims the platform `claimed`.
-fn entry(repo: &StaticRepo, architecture: &str, claimed: &str) -> Value {
+fn entry(repo: &Repository, architecture: &str, claimed: &str) -> Value {
     let mut entry = repo.document(MANIFEST, &manifest(repo, architecture));
     entry["platform"] = json!({"architecture": claimed, "os": "linux"});
     entry
 }
 
 /// Serves this platform's manifest after `change` has edited it.
-fn changed(repo: &StaticRepo, change: impl FnOnce(&mut Value)) {
+fn changed(repo: &Repository, change: impl FnOnce(&mut Value)) {
     let mut manifest = manifest(repo, HOST);
     change(&mut manifest);
     repo.document_as("oci", MANIFEST, &manifest);
