@@ -111,8 +111,10 @@ impl Store {
         if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
             return false;
         }
+        // Running writes have made their room, and count twice just before they end. Only another write has to allow for them.
+        let reserved = || if more > 0 { self.reserved.load(Ordering::SeqCst) } else { 0 };
         // In this order: a piece is counted as used before its reservation ends.
-        let needed = || more + self.reserved.load(Ordering::SeqCst) + self.used();
+        let needed = || more + reserved() + self.used();
         let mut at_most = needed();
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
         if at_most > budget.soft {
@@ -249,5 +251,31 @@ impl Allocation {
 impl Drop for Allocation {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_registry::space::Limits;
+
+    use super::*;
+    use crate::cache::pieces::PIECE;
+    use crate::cache::store::upkeep::Condition;
+
+    #[test]
+    fn upkeep_evicts_nothing_for_a_write_that_has_its_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let limits = Limits { quota: Some(PIECE * 5 / 2), ..Limits::NONE };
+        std::fs::create_dir(dir.path().join("blobs")).unwrap();
+        let cached = Digest([1; 32]);
+        std::fs::write(dir.path().join(format!("blobs/{cached}.data")), vec![1; PIECE as usize]).unwrap();
+        let store = Store::open(dir.path(), limits, Arc::default()).unwrap();
+        // The bytes are on the disk, and their reservation has not ended yet.
+        let _room = store.make_room(PIECE).unwrap();
+        let written = store.allocation();
+        written.set(PIECE);
+        assert!(store.is_asleep(&cached));
+        store.tend(Condition::Intact);
+        assert!(store.is_asleep(&cached));
     }
 }
