@@ -61,18 +61,25 @@ async fn oversized_blob_spares_the_others() {
     }
     node.until(FINISHED, 2).await;
     assert_eq!(read(&node, &origin, &large).await, large.1.len(), "nothing is evicted before its reader has it");
-    for at in (0..50).rev().step_by(3).map(|piece| piece * MIB) {
+    // A reader has its bytes before they are written, and the next one joins a piece that is still in memory.
+    let evicted = async || node.metric("nydus_p2p_evicted_bytes_total").await as usize;
+    let cached = async || node.metric("nydus_p2p_disk_usage_bytes").await as usize;
+    let is_written = async || evicted().await + cached().await == origin.sent();
+    wait::until_async("every byte to be cached or evicted", is_written).await.unwrap();
+    assert!(evicted().await >= 31 * MIB);
+    let before = origin.sent();
+    // Writes end in any order, so any of its pieces may be the ones that stayed.
+    for at in (0..50).rev().map(|piece| piece * MIB) {
         let (_, _, bytes) = node.part(&large.0, &format!("bytes={at}-{}", at + MIB - 1)).await;
         assert!(bytes == large.1[at..at + MIB]);
     }
     for blob in &small {
         assert_eq!(read(&node, &origin, blob).await, 0);
     }
-    // A piece that passes uncached while writes are pending counts in neither.
-    wait::until_async("counted", async || node.metric("nydus_p2p_refetched_bytes_total").await >= 1 << 20)
-        .await
-        .unwrap();
-    assert!(node.metric("nydus_p2p_evicted_bytes_total").await >= 10 << 20);
+    wait::until_async("every byte to be cached or evicted", is_written).await.unwrap();
+    let refetched = origin.sent() - before;
+    assert!(refetched >= 31 * MIB, "{refetched}");
+    assert_eq!(node.metric("nydus_p2p_refetched_bytes_total").await, refetched as u64);
     node.stop().await;
     assert!((16 * MIB..=24 * MIB).contains(&du(dir.path())), "{}", du(dir.path()));
 
