@@ -4,10 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 use nix::sys::signal::Signal;
+use nydus_backend::cluster::identity::Identity;
+use nydus_rafs::Algorithm;
+use nydus_scheduler::{Member, Object, Time, View, Zone};
 use nydus_test_support::mirror::Mirror;
 use nydus_test_support::registry::{MockRegistry, blob_path};
 
-use crate::node::{Node, ask, cluster, config};
+use crate::node::{Node, ask, config};
 use crate::server::random_bytes;
 
 /// A node has new ports after it is configured, so each is done before the next joins.
@@ -38,37 +41,50 @@ fn small_caches_fail_no_read() {
     }
 }
 
+/// Prepares two nodes, of which the first is the home node of a small blob.
+fn ranked_as_homes(registry: &MockRegistry, content: &[u8]) -> [Node; 2] {
+    let mut nodes = [(); 2].map(|()| Node::prepare(&registry.host, 7, &[], ""));
+    let members = nodes.each_ref().map(|node| {
+        let data_dir = node.dir.path().join("data");
+        std::fs::create_dir(&data_dir).unwrap();
+        Member { peer: Identity::take_up(&data_dir).unwrap().peer(), zone: Zone::default(), since: Time(0), home: true }
+    });
+    let object = Object(Algorithm::Sha256.digest(content));
+    let homes = View::new(members.to_vec(), Time(0)).homes_among(&object, 0, |_| true);
+    if homes[0] != members[0].peer {
+        nodes.reverse();
+    }
+    nodes
+}
+
 #[test]
 fn small_blob_is_one_file_and_reaches_peers() {
     let content = random_bytes(1500);
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
-    let mut nodes = cluster(&registry, 1);
-    assert!(nodes[0].get(&path) == (200, content.to_vec()));
-    nodes[0].wait_for_log(&["blob finished"]);
-    nodes[0].kill(Signal::SIGTERM);
+    // A sleeping blob is not announced. A home node that lacks it asks the others, but lets the registry race them.
+    let [mut holder, mut newcomer] = ranked_as_homes(&registry, &content);
+    holder.run();
+    holder.wait_for_members(1);
+    assert!(holder.get(&path) == (200, content.to_vec()));
+    holder.wait_for_log(&["blob finished"]);
+    holder.kill(Signal::SIGTERM);
     // Beside it is the cache's id.
-    assert_eq!(std::fs::read_dir(nodes[0].dir.path().join("data/blobs")).unwrap().count(), 2);
+    assert_eq!(std::fs::read_dir(holder.dir.path().join("data/blobs")).unwrap().count(), 2);
     // So many newer ones keep it asleep.
     for number in 0..1100 {
         let content = format!("{number}");
         let hex = blob_path("", content.as_bytes()).rsplit_once(':').unwrap().1.to_owned();
-        std::fs::write(nodes[0].dir.path().join(format!("data/blobs/{hex}.data")), content).unwrap();
+        std::fs::write(holder.dir.path().join(format!("data/blobs/{hex}.data")), content).unwrap();
     }
-    nodes[0].run();
-    assert_eq!(nodes[0].metric("nydus_p2p_blobs"), 1101);
-    // A newcomer that is itself the home node knows of no holder.
-    let is_served_by_peer = |_| {
-        let mut other = Node::start(&registry.host, 7, &[&nodes[0]]);
-        other.wait_for_members(2);
-        assert!(other.get(&path) == (200, content.to_vec()));
-        let from_peer = other.peer_bytes() > 0;
-        let sent = registry.take_sent().len();
-        other.kill(Signal::SIGTERM);
-        from_peer && sent == 0
-    };
-    registry.take_sent();
-    assert!((0..20).any(is_served_by_peer));
+    holder.run();
+    assert_eq!(holder.metric("nydus_p2p_blobs"), 1101);
+    newcomer.edit("seeds = []", &format!("seeds = [{:?}]", holder.swarm));
+    newcomer.run();
+    holder.wait_for_members(2);
+    newcomer.wait_for_members(2);
+    assert!(newcomer.get(&path) == (200, content.to_vec()));
+    assert_eq!((newcomer.peer_bytes(), registry.sent()), (1500, 1500));
 }
 
 #[test]
