@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use nydus_backend::overview::{Blob, Peer, Status};
 use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
+use nydus_test_support::wait;
 
 use crate::node::{Node, ask, cluster, cluster_with};
 use crate::server::random_bytes;
@@ -103,36 +104,37 @@ fn killed_node_fails_no_other_read() {
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
     let mut nodes = cluster(&registry, 4);
-    registry.set(Mode::Throttled(Duration::from_millis(6)));
-    let mut victim = nodes.pop().unwrap();
-    let (victims, others) = (victim.listen.clone(), &nodes);
+    // Pieces that only the victim has die with it, and a home node may be far ahead of the others. So all get the
+    // first third, and the registry holds back the rest until the victim is dead.
+    let third = 20 << 20;
+    let range = format!("Range: bytes=0-{}\r\n", third - 1);
+    std::thread::scope(|scope| {
+        for node in &nodes {
+            scope.spawn(|| assert!(ask(&node.listen, "GET", &path, &range).unwrap().1 == content[..third]));
+        }
+    });
+    registry.set(Mode::Gated);
+    let registry_bytes = |node: &Node| node.metric("nydus_p2p_source_bytes_total{source=\"registry\"}");
+    let before: Vec<u64> = nodes.iter().map(registry_bytes).collect();
     std::thread::scope(|scope| {
         let path = &path;
-        // Its own readers may fail.
-        scope.spawn(move || drop(ask(&victims, "GET", path, "")));
-        for node in others {
-            let content = content.clone();
-            scope.spawn(move || {
-                let (status, bytes) = node.get(path);
-                assert_eq!(status, 200);
-                assert!(bytes == *content, "{} bytes, and not the right ones", bytes.len());
-            });
+        let addresses = nodes.iter().map(|node| node.listen.clone());
+        let mut readers: Vec<_> =
+            addresses.map(|address| scope.spawn(move || ask(&address, "GET", path, ""))).collect();
+        let fetching = || nodes.iter().zip(&before).position(|(node, before)| registry_bytes(node) > *before);
+        let victim = wait::until("a node that reads the registry", fetching).unwrap();
+        nodes[victim].kill(Signal::SIGKILL);
+        registry.open_gate();
+        // Its own reader may fail.
+        readers.remove(victim);
+        for reader in readers {
+            let (status, bytes) = reader.join().unwrap().unwrap();
+            assert_eq!(status, 200);
+            assert!(bytes == *content, "{} bytes, and not the right ones", bytes.len());
         }
-        victim.until("a third of the blob", || registry.sent() >= content.len() / 3).unwrap();
-        victim.kill(Signal::SIGKILL);
     });
-    // What the victim had begun to read may have died with it.
-    let pieces = |line: &str| {
-        let (start, end) = line.split_once("reading upstream")?.1.split_once("pieces=")?.1.split_once("..")?;
-        Some(end.split(' ').next()?.parse::<usize>().ok()? - start.parse::<usize>().ok()?)
-    };
-    let lost = victim.log().lines().filter_map(pieces).sum::<usize>() << 20;
     let sent = registry.sent();
-    assert!(
-        sent <= content.len() * 105 / 100 + lost,
-        "the registry sent {sent} bytes of {}, {lost} to the victim",
-        content.len()
-    );
+    assert!(sent <= content.len() * 110 / 100, "the registry sent {sent} bytes of {}", content.len());
 }
 
 #[test]
