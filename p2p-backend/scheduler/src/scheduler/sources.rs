@@ -210,7 +210,10 @@ impl Scheduler {
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
             // A late answer is usual on a new node, whose first request to a peer needs a handshake.
-            return if self.peers.awaits_reports(&self.cx) { None } else { self.plan_read(at, Vec::new()) };
+            let is_new = self.peers.awaits_reports(&self.cx);
+            // A read would bring the whole blob a second time. The keeper is asked when the search has ended.
+            let has_keeper = self.is_unranged(at.object) && self.keeper(at.object).is_some();
+            return if is_new || has_keeper { None } else { self.plan_read(at, Vec::new()) };
         }
         // A holder may itself wait without success, and the home node knows others.
         let first = self.requests.of(*download.sources().first()?)?;

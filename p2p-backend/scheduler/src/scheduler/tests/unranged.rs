@@ -128,3 +128,32 @@ fn keeper_gets_full_time_once_sending() {
         }
     }
 }
+
+#[test]
+fn late_search_for_replicas_does_not_take_whole_blob() {
+    let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
+    let piece = group * GROUP;
+    scheduler.cx.config.newcomer = Duration::from_secs(600);
+    for time in (100_000..110_500).step_by(100) {
+        until(&mut scheduler, at(time));
+    }
+    // A newcomer that no longer awaits reports asks for replicas beside its read.
+    let commands = scheduler.step(at(110_500), want(1, piece..piece + 1, Urgency::Demand, None));
+    assert_eq!(taken(&commands), [(piece..piece + 1, false)], "{commands:?}");
+    let (outgoing, _, search) = asks(&commands).remove(0);
+    assert_eq!(search.mode, RequestMode::CachedOnly);
+    let reading = reading(&commands);
+    let mut commands = scheduler.step(at(110_510), Event::ReadEnded { reading, end: ReadEnd::RangesIgnored });
+    // The keeper is alive, and its handshake is slow.
+    for time in (110_520..110_800).step_by(20) {
+        commands.extend(scheduler.connecting(at(time), outgoing));
+    }
+    let frame = Frame::Gone { mask: Mask::of(piece) };
+    commands.extend(scheduler.step(at(110_800), Event::Framed { outgoing, frame }));
+    commands.extend(until(&mut scheduler, at(111_400)));
+    assert_eq!(taken(&commands), [], "{commands:?}");
+    assert!(
+        asks(&commands).iter().any(|(_, to, asked)| *to == keeper && asked.mode == RequestMode::Home),
+        "{commands:?}"
+    );
+}
