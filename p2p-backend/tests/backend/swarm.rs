@@ -71,7 +71,11 @@ fn unranged_blob_leaves_registry_once() {
         [(true, false, true), (false, false, true), (false, true, true), (false, true, false)]
     {
         let registry = MockRegistry::with_blob(&content);
-        registry.set(if says_size { Mode::NoRanges } else { Mode::NoLength });
+        let mode = if says_size { Mode::NoRanges } else { Mode::NoLength };
+        // A keeper without a caller leases a private blob to a peer, and reads a second copy if its own caller comes
+        // during that transfer. So the registry answers when every node has its caller.
+        let awaits_callers = private && at_once;
+        registry.set(if awaits_callers { Mode::Stall } else { mode.clone() });
         if private {
             registry.only(ANY, TOKEN);
         }
@@ -87,6 +91,12 @@ fn unranged_blob_leaves_registry_once() {
                 if !at_once {
                     reader.join().unwrap();
                 }
+            }
+            if awaits_callers {
+                let callers =
+                    || registry.stalled().iter().filter(|request| request.header("authorization") == TOKEN).count();
+                wait::until("a request of each node", || callers() >= nodes.len()).unwrap();
+                registry.set(mode);
             }
         });
         // An unauthorized caller gets no cached bytes.
