@@ -2,9 +2,7 @@
 
 pub mod auth_proxy;
 pub mod auth_quirk;
-pub mod authority;
 pub mod basic_auth;
-pub mod blob_server;
 pub mod connect_proxy;
 pub mod fault_injector;
 pub mod fixture;
@@ -12,7 +10,6 @@ mod h2_server;
 pub mod response_quirk;
 pub mod resumable;
 pub mod scripted;
-pub mod static_content;
 pub mod throttling_proxy;
 mod tls;
 
@@ -23,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, Result};
 
 use crate::needs::program;
-use crate::process::{Process, READY_TIMEOUT, free_port, run};
+use crate::process::{Process, free_port, run};
 
 /// A registry without authentication, over plain HTTP, on 127.0.0.1.
 #[derive(Debug)]
@@ -67,7 +64,7 @@ impl Registry {
         let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
         command.arg("serve").arg(&config);
         let mut process = Process::start("docker-registry", command, &dir.join("registry.log"))?;
-        process.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(&host).is_ok())?;
+        process.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
         Ok(Self { process, host, dir: dir.to_owned(), port })
     }
 }

@@ -7,24 +7,27 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use nydus_registry::space::Limits;
 use nydus_test_support::disk::Disk;
+use nydus_test_support::registry::{MockRegistry, Mode};
+use nydus_test_support::wait;
 use nydusd::api::Client;
 use nydusd::api::cache::{CacheChange, DirectoryReport, Prune, Verify};
 use nydusd::failover::HolderClient;
 use serde_json::{Value, json};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::disk::drop_pages_below;
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on};
 
 /// Less than half of the image.
 const QUOTA: u64 = 4 << 20;
 
-fn setup() -> (Sandbox, TestRegistry, Value) {
-    let (sandbox, registry) = (Sandbox::new(), TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve));
-    let config = sandbox.config(registry.backend());
+fn setup() -> (Sandbox, MockRegistry, Value) {
+    let sandbox = Sandbox::new();
+    let registry = registry_of("v6-none", Mode::Plain);
+    let config = sandbox.config(backend_of(&registry));
     (sandbox, registry, config)
 }
 
@@ -71,7 +74,7 @@ fn limits_and_use_survive_failover() {
         ..CacheChange::default()
     }))
     .unwrap();
-    wait_for("the warning", || sandbox.log().contains("keeps blobs that it cannot evict"));
+    wait::until("the warning", || sandbox.log().contains("keeps blobs that it cannot evict")).unwrap();
     kill_and_wait(&holder);
     let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
     assert!(
@@ -79,8 +82,8 @@ fn limits_and_use_survive_failover() {
         "{pruned:?}"
     );
     check(&sandbox.mnt().join("1"));
-    registry.start();
-    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    registry.restart().unwrap();
+    wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     check(&sandbox.mnt().join("1"));
     let after = report(&client);
     assert!(after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1), "{after:?}");
@@ -121,7 +124,7 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
             .arg(env!("CARGO_BIN_EXE_nydusd"));
         let file = sandbox.path("config.json");
         sandbox.spawn_as(strace, &["-B", bootstrap.to_str().unwrap(), "-C", file.to_str().unwrap()]).wait();
-        wait_for("the trace", || sandbox.calls(call) > 0);
+        wait::until("the trace", || sandbox.calls(call) > 0).unwrap();
         let calls = std::fs::read_to_string(sandbox.path("calls")).unwrap();
         assert!(
             calls
@@ -158,8 +161,8 @@ fn released_cache_is_evicted_and_rolled_back() {
     registry.stop();
     let daemon = sandbox.start_with(&bootstrap, &with_quota(&config));
     check(&sandbox.mnt());
-    registry.start();
-    wait_for("the quota", || data_bytes(&sandbox) <= QUOTA);
+    registry.restart().unwrap();
+    wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     stop(daemon);
     let (_daemon, before) = (sandbox.start_as(Command::new(&released), &bootstrap, &config), registry.lengths().len());
     check(&sandbox.mnt());

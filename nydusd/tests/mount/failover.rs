@@ -9,14 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::registry::Mode;
+use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::fixture::{describe, differences, file, manifest};
 use super::readers::reader;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{DIR_BUILD_DIFFS, assert_tree, block_on};
 
 pub(crate) fn start_with_holder<'a>(sandbox: &'a Sandbox, more: &[&str]) -> Daemon<'a> {
@@ -45,7 +47,7 @@ pub(crate) fn mount(daemon: &Daemon<'_>, mountpoint: &str, config: &serde_json::
 pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    wait_for("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)));
+    wait::until("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid))).unwrap();
     pid
 }
 
@@ -53,7 +55,8 @@ pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
 pub(crate) fn end(sandbox: &Sandbox, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-    wait_for("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists());
+    wait::until("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists())
+        .unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
 }
@@ -63,11 +66,11 @@ fn readers_survive_daemon_kills() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.config(registry.backend());
+    let config = sandbox.config(backend_of(&registry));
     ["/1", "/deep/er"].iter().for_each(|name| mount(&first, name, &config));
     let (ended, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
     let expected = manifest("manifest-base.jsonl");
@@ -88,7 +91,7 @@ fn readers_survive_daemon_kills() {
             let before = rounds.load(Ordering::Relaxed);
             kill_and_wait(&holder);
             if before < 3 {
-                wait_for("a reader to finish", || rounds.load(Ordering::Relaxed) > before);
+                wait::until("a reader to finish", || rounds.load(Ordering::Relaxed) > before).unwrap();
             }
         }
         ended.store(true, Ordering::Relaxed);
@@ -102,20 +105,20 @@ fn successor_answers_pending_reads() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let config = sandbox.config(registry.backend()).to_string();
+    let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(first.client().mount("/1", &request)).unwrap();
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "hard/big1"];
     let waiting: Vec<_> = files.iter().map(|path| reader(&sandbox.mnt().join("1").join(path))).collect();
-    wait_for("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len());
+    wait::until("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len()).unwrap();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     for (mut reader, path) in waiting.into_iter().zip(files) {
         assert!(reader.wait().unwrap().success(), "{path}");
     }
@@ -143,13 +146,14 @@ fn kill_during_unmount_fails_over() {
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
     assert!(sandbox.mnt().join("2").is_dir());
     let mut lookup = Command::new("test").arg("-d").arg(sandbox.mnt().join("1")).spawn().unwrap();
-    wait_for("the reply to the lookup", || {
+    wait::until("the reply to the lookup", || {
         block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
             || lookup.try_wait().unwrap().is_some()
-    });
+    })
+    .unwrap();
     let (notifications, client) = (sandbox.calls("write"), first.client());
     let unmounting = std::thread::spawn(move || drop(block_on(client.umount("/2"))));
-    wait_for("the unmount's notification", || sandbox.calls("write") > notifications);
+    wait::until("the unmount's notification", || sandbox.calls("write") > notifications).unwrap();
     kill_and_wait(&holder);
     assert!(lookup.wait().unwrap().success() && !sandbox.mnt().join("2").exists());
     unmounting.join().unwrap();
@@ -177,7 +181,7 @@ fn dead_holder_is_replaced() {
     for _ in 0..3 {
         let old = process().unwrap();
         kill(Pid::from_raw(old), Signal::SIGKILL).unwrap();
-        wait_for("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok());
+        wait::until("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok()).unwrap();
     }
     kill_and_wait(&holder);
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
@@ -209,7 +213,7 @@ impl Supervisor<'_> {
         command.arg("--log-file").arg(self.sandbox.path("nydusd.log")).args(more).stdin(Stdio::null());
         let child = command.spawn().unwrap();
         let client = Client::new(self.sandbox.path(api));
-        wait_for("an answer", || block_on(client.info()).is_ok());
+        wait::until("an answer", || block_on(client.info()).is_ok()).unwrap();
         (child, client)
     }
 
@@ -237,17 +241,17 @@ fn upstream_supervisor_drives_takeover() {
     if !can_mount() || !has_programs(&["python3"]) {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut supervisor = Supervisor { sandbox: &sandbox, state: Vec::new() };
     let (mut old, mut client) = supervisor.start("api.sock", &[]);
-    let config = sandbox.config(registry.backend()).to_string();
+    let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
     block_on(client.mount("/1", &request)).unwrap();
     supervisor.fetch(&client);
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m3_5"));
-    wait_for("a read that waits", || !block_on(client.inflight()).unwrap().is_empty());
+    wait::until("a read that waits", || !block_on(client.inflight()).unwrap().is_empty()).unwrap();
 
     // The old daemon is killed, exits after the takeover call, or exits before it.
     for (number, way) in ["dies", "is replaced", "ends first"].into_iter().enumerate() {
@@ -279,7 +283,7 @@ fn upstream_supervisor_drives_takeover() {
         (old, client) = (new, next);
         supervisor.fetch(&client);
     }
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_tree(&sandbox.mnt().join("1"));
     kill(Pid::from_raw(old.id().cast_signed()), Signal::SIGTERM).unwrap();
@@ -314,7 +318,7 @@ fn upgrade_succeeds_or_rolls_back() {
     for program in [&broken, Path::new(env!("CARGO_BIN_EXE_nydusd"))] {
         let old = holder.status().unwrap().pid;
         holder.replace(program).unwrap();
-        wait_for("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old));
+        wait::until("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old)).unwrap();
         assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     }
     first.wait();
@@ -351,18 +355,18 @@ fn hung_daemon_is_replaced() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    let mut config = sandbox.config(registry.backend());
+    let mut config = sandbox.config(backend_of(&registry));
     config["read_deadline"] = 5.into();
     mount(&first, "/1", &config);
-    registry.set(Behavior::Stall);
+    registry.set(Mode::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
-    wait_for("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty());
+    wait::until("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty()).unwrap();
     first.signal(Signal::SIGSTOP);
-    registry.set(Behavior::Serve);
+    registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();

@@ -1,12 +1,14 @@
 //! Startup prefetch, from recorded profiles and from the image's prefetch table.
 
 use nix::sys::signal::Signal;
+use nydus_test_support::registry::Mode;
+use nydus_test_support::wait;
 use nydusd::api::types::PrefetchMetrics;
 use serde_json::json;
 
-use super::daemon::{Daemon, Sandbox, can_mount, wait_for};
+use super::daemon::{Daemon, Sandbox, can_mount};
 use super::fixture::file;
-use super::registry::{Behavior, TestRegistry};
+use super::registry::{backend_of, registry_of};
 use super::{assert_tree, block_on, start_with_registry};
 
 fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
@@ -18,7 +20,7 @@ fn second_start_prefetches_profile() {
     if !can_mount() {
         return;
     }
-    let registry = TestRegistry::serve(file("v6-none", "blobs"), Behavior::Serve);
+    let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut daemon = start_with_registry(&sandbox, &registry);
     for name in ["hard/big1", "sizes/m1"] {
@@ -26,7 +28,7 @@ fn second_start_prefetches_profile() {
     }
     let profiles = sandbox.path("cache/profiles");
     let list = || block_on(daemon.client().profile(None)).unwrap();
-    wait_for("the profile", || list()["files"] != json!([]));
+    wait::until("the profile", || list()["files"] != json!([])).unwrap();
     let (list, first) = (list(), metrics(&daemon));
     let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
     assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
@@ -44,9 +46,10 @@ fn second_start_prefetches_profile() {
         }
     }
     let daemon = start_with_registry(&sandbox, &registry);
-    wait_for("chunks that no reader asked for", || {
+    wait::until("chunks that no reader asked for", || {
         metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
-    });
+    })
+    .unwrap();
     assert_tree(&sandbox.mnt());
 }
 
@@ -61,15 +64,16 @@ fn first_start_prefetches_image_table() {
         ("startup_prefetch", json!(false), false),
         ("startup_prefetch", json!(null), true),
     ] {
-        let (registry, sandbox) = (TestRegistry::serve(file("v6-prefetch", "blobs"), Behavior::Serve), Sandbox::new());
-        let mut config = sandbox.config(registry.backend());
+        let registry = registry_of("v6-prefetch", Mode::Plain);
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.config(backend_of(&registry));
         config[key] = value;
         let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
-            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
         } else {
             assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
-            assert_eq!(registry.requests(), 0, "{key}");
+            assert_eq!(registry.requests().len(), 0, "{key}");
         }
     }
 }
@@ -80,16 +84,16 @@ fn root_prefetch_table_needs_enabled_prefetch() {
         return;
     }
     for prefetch in [json!(null), json!({"enable": true, "prefetch_all": false})] {
-        let (registry, sandbox) =
-            (TestRegistry::serve(file("v6-prefetch-root", "blobs"), Behavior::Serve), Sandbox::new());
-        let mut config = sandbox.config(registry.backend());
+        let registry = registry_of("v6-prefetch-root", Mode::Plain);
+        let sandbox = Sandbox::new();
+        let mut config = sandbox.config(backend_of(&registry));
         config["fs_prefetch"] = prefetch.clone();
         let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
         if prefetch.is_null() {
-            wait_for("the warm-up", || !registry.lengths().is_empty());
+            wait::until("the warm-up", || !registry.lengths().is_empty()).unwrap();
             assert_eq!((metrics(&daemon).unused_chunks, registry.lengths()), (0, vec![1]));
         } else {
-            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
         }
     }
 }
@@ -104,20 +108,20 @@ fn warm_up_runs_and_bad_profile_is_ignored() {
     of_another_image.extend((0..8192u64).flat_map(u64::to_le_bytes));
     of_another_image.extend(crc32c::crc32c(&of_another_image).to_le_bytes());
     for profile in [of_another_image, vec![0xff; 20 << 20]] {
-        let (registry, sandbox) = (TestRegistry::serve(file("v6-none", "blobs"), Behavior::Stall), Sandbox::new());
-        let repository =
-            format!("registry {}, repository library/test", registry.backend()["config"]["host"].as_str().unwrap());
+        let registry = registry_of("v6-none", Mode::Stall);
+        let sandbox = Sandbox::new();
+        let repository = format!("registry {}, repository library/test", registry.host);
         let name = nydus_rafs::Algorithm::Sha256.digest(repository.as_bytes()).to_string();
         let path = sandbox.path("cache/profiles").join(&name[..32]);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &profile).unwrap();
         let daemon = start_with_registry(&sandbox, &registry);
-        wait_for("a request that no reader made", || registry.requests() > 0);
-        registry.set(Behavior::Serve);
-        wait_for("its answer", || !registry.lengths().is_empty());
+        wait::until("a request that no reader made", || !registry.requests().is_empty()).unwrap();
+        registry.set(Mode::Plain);
+        wait::until("its answer", || !registry.lengths().is_empty()).unwrap();
         assert_eq!(registry.lengths(), [1]);
         assert_tree(&sandbox.mnt());
-        wait_for("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64);
+        wait::until("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64).unwrap();
         drop(daemon);
     }
 }
