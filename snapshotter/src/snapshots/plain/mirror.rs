@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
 
 /// Against a mirror that hangs while a pull waits. The mirror itself limits how long it asks its peers.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// For a call that reads a whole blob, or asks the registry.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bytes of an index in one call.
