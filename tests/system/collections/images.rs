@@ -1,6 +1,7 @@
 //! Models and artifacts as images: through containerd, and by `nydusctl mount`.
 
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -170,6 +171,13 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     run(Command::new("umount").arg(volume)).map(drop)
 }
 
+/// Whether any process has a file below `dir` open. Processes and descriptors vanish while they are listed.
+fn has_open_file(dir: &Path) -> bool {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let descriptors = entries(Path::new("/proc")).flat_map(|process| entries(&process.join("fd")));
+    descriptors.flat_map(std::fs::read_link).any(|file| file.starts_with(dir) && file != dir)
+}
+
 #[test]
 fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
     if !met(MOUNTS) {
@@ -196,7 +204,8 @@ fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
     node.refuses(&["umount", "here"], "in use")?;
     drop(open);
     // A child of another test may hold the descriptor until it executes.
-    node.until(|node| node.run(&["umount", "here"]).is_ok())?;
+    node.until(|node| !has_open_file(&node.dir.join("here")))?;
+    node.run(&["umount", "here"])?;
     node.until(|node| node.refuses(&["umount", "here"], "nothing").is_ok() && node.entries("mounts").is_empty())
 }
 
