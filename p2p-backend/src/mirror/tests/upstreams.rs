@@ -221,8 +221,20 @@ async fn refused_head_falls_back_to_get() {
     assert_eq!(node.whole(&empty).await, b"");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn metadata_redirect_is_blocked() {
+#[test]
+fn metadata_redirect_is_blocked() {
+    // In a network of its own, so that a broken guard reaches nothing. Threads and processes inherit that of their parent thread.
+    let isolated = || {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return nydus_test_support::needs::skip("a network namespace");
+        }
+        assert!(std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+        tokio::runtime::Runtime::new().unwrap().block_on(ask_for_metadata_redirect());
+    };
+    std::thread::spawn(isolated).join().unwrap();
+}
+
+async fn ask_for_metadata_redirect() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let path = origin.blob("open", b"0123456789");
