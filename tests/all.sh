@@ -33,8 +33,7 @@ tests/setup.sh viewers
 PATH=$PATH:$(tests/setup.sh s3)
 
 outcome=green
-# Fewer at a time than in `make test`: the slow tests compute more than they wait.
-SHOAL_ALL=1 RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(nproc)} tests/run.py -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED
+SHOAL_ALL=1 tests/run.py -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED
 tests/k8s/run.sh 2>&1 | tee "$logs/k8s.log" || outcome=RED
 
 {

@@ -17,7 +17,8 @@ all=(install rollout private convert pods upgrade reboot crash values wrong_valu
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
-  cargo build --workspace --locked --bins
+  # The build of `make test`, which has the programs too. Without the tests, dependencies would have other features.
+  cargo test --workspace --locked --tests --no-run --quiet
   SHOAL_PROGRAMS=${CARGO_TARGET_DIR:-target}/debug
 fi
 SHOAL_PROGRAMS=$(realpath "$SHOAL_PROGRAMS")
