@@ -14,6 +14,7 @@ use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_host::space::{Budget, Disk, Limits, Size, lacks_inodes};
@@ -22,6 +23,7 @@ use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::blob::Blob;
 use super::data_dir::DataDir;
@@ -42,6 +44,9 @@ const MAX_BATCH: u64 = 64 << 20;
 const BLOCK: u64 = 4096;
 /// Evictions for one piece that does not fit on the disk.
 const FULL_DISK_TRIES: u32 = 3;
+/// How long a caller waits for the users of a blob that has another size.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESIZE_POLL: Duration = Duration::from_millis(20);
 
 fn batch(size: u64) -> u64 {
     (size / BATCH_FRACTION).min(MAX_BATCH)
@@ -325,6 +330,17 @@ impl Store {
         let pin = Pin::new(&blob);
         index.awake.insert(digest, blob);
         Some(pin)
+    }
+
+    /// Like [`Self::pin`], and waits briefly for a blob of another size: when a peer's size turns out false, its pieces may still be written or hashed.
+    pub(crate) async fn pin_when_free(&self, digest: Digest, size: u64) -> Option<Pin> {
+        let end = Instant::now() + RESIZE_TIMEOUT;
+        loop {
+            match self.pin(digest, size) {
+                None if Instant::now() < end => tokio::time::sleep(RESIZE_POLL).await,
+                pin => return pin,
+            }
+        }
     }
 
     /// Closes all files, which records when their blobs were last read. Blocks.
@@ -671,6 +687,17 @@ impl Drop for Pin {
 mod tests {
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn other_size_waits_for_last_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), Limits::NONE, Arc::default()).unwrap();
+        let digest = Digest([1; 32]);
+        let user = store.pin(digest, 2 * PIECE).unwrap();
+        assert!(store.pin_when_free(digest, 3 * PIECE).await.is_none());
+        let (pin, ()) = futures::future::join(store.pin_when_free(digest, 3 * PIECE), async { drop(user) }).await;
+        assert_eq!(pin.unwrap().size(), 3 * PIECE);
+    }
 
     #[test]
     fn upkeep_evicts_nothing_for_a_write_that_has_its_room() {

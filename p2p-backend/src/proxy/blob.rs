@@ -171,7 +171,7 @@ impl Blobs {
         held: Held,
         begun: Instant,
     ) -> Result<(), Failure> {
-        let pin = self.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
+        let pin = self.store.pin_when_free(content.context.digest(), size).await.ok_or(Failure::Size)?;
         let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
@@ -186,7 +186,9 @@ impl Blobs {
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
-        let Some(pin) = self.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
+        let Some(pin) = self.store.pin_when_free(content.context.digest(), size).await else {
+            return Err(Failure::Size);
+        };
         let context = content.context.clone();
         content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
