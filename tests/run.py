@@ -103,6 +103,8 @@ def build(flags: list[str]) -> list[Program]:
 
 def run(program: Program, arguments: list[str]) -> Outcome:
     defaults = {"RUST_TEST_THREADS": str(2 * len(os.sched_getaffinity(0))), "PROPTEST_RNG_SEED": "1"}
+    # containerd, ctr and the registry have small heaps, and would collect them all the time.
+    defaults["GOGC"] = "400"
     environment = {**defaults, **os.environ, "CARGO_MANIFEST_DIR": str(program.package)}
     start = time.monotonic()
     # A file, which can be followed, and which a daemon that outlives its test cannot keep from ending.

@@ -217,7 +217,9 @@ pub(crate) fn trusting(authority: &Authority) -> Tls {
 
 /// Returns bytes without a period.
 pub(crate) fn random_bytes(size: u32) -> Arc<Vec<u8>> {
-    Arc::new((0..size).flat_map(|at| at.wrapping_mul(2_654_435_761).to_be_bytes()).take(size as usize).collect())
+    let mut bytes = vec![0; size as usize];
+    blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+    Arc::new(bytes)
 }
 
 /// Returns bytes that differ from their neighbours.

@@ -16,7 +16,9 @@ use crate::origin::error::UpstreamError;
 const SIZE: u64 = 3 * PIECE + 100;
 
 fn content() -> Vec<u8> {
-    (0..SIZE).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
+    let mut bytes = vec![0; SIZE as usize];
+    blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+    bytes
 }
 
 fn digest() -> Digest {
