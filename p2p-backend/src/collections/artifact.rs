@@ -28,6 +28,8 @@ use crate::services::Services;
 use crate::upstream::REGISTRY;
 
 pub(crate) const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
+/// Image indexes above a manifest.
+const MAX_NESTING: usize = 8;
 const IMAGE_CONFIGS: [&str; 3] = [
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
@@ -151,7 +153,10 @@ impl Artifacts {
         let mut bytes = self.manifest(registry, repo, revision, caller).await?;
         let mut manifest = read_manifest(&bytes)?;
         let is_index = !manifest.manifests.is_empty();
-        if is_index {
+        for _ in 0..MAX_NESTING {
+            if manifest.manifests.is_empty() {
+                break;
+            }
             let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
             let wanted = caller.platform.clone().map_or_else(own, Ok)?;
             let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
@@ -160,6 +165,14 @@ impl Artifacts {
             let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
             bytes = self.manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller).await?;
             manifest = read_manifest(&bytes)?;
+        }
+        if !manifest.manifests.is_empty() {
+            return Err(Error::Invalid(format!(
+                "it has more than {MAX_NESTING} nested image indexes; name a manifest by its digest"
+            )));
+        }
+        if manifest.config.is_none() && manifest.layers.is_empty() {
+            return Err(Error::Invalid("its manifest lists neither images nor layers; push it again".into()));
         }
         let origin = Origin::Registry { registry, repo };
         let Manifest { config, layers, .. } = manifest;

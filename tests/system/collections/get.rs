@@ -3,8 +3,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Stdio;
 
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::files::{KEY_ID, REGION, SECRET};
 use nydus_test_support::sources::hub::TOKEN;
+use serde_json::json;
 
 use super::*;
 
@@ -162,4 +164,28 @@ fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
     }
     ensure!(node.json(&["cache", "rm", "hf://o/m"])?["removed"].as_array().map(Vec::len) == Some(2));
     Ok(())
+}
+
+#[test]
+fn nested_index_is_followed_and_empty_one_refused() -> Result<()> {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let registry = MockRegistry::start();
+    let repository = registry.repository("a");
+    let mut layer = repository.blob("application/octet-stream", b"text");
+    layer["annotations"] = json!({"org.opencontainers.image.title": "file"});
+    let mut below = repository.document("application/vnd.oci.image.manifest.v1+json", &json!({"layers": [layer]}));
+    for depth in 1..=9 {
+        let index = json!({"manifests": [below]});
+        repository.document_as(&depth.to_string(), INDEX, &index);
+        below = repository.document(INDEX, &index);
+    }
+    repository.document_as("null", INDEX, &json!({"manifests": null}));
+
+    let mut site = Site::new("get-nested")?;
+    let [node] = site.cluster([&format!("[[registry]]\nname = {:?}\nurl = {:?}", registry.host, registry.url())])?;
+    let url = |tag| format!("oci://{}/a:{tag}", registry.host);
+    node.run(&["get", &url("8"), "-o", "out"])?;
+    ensure!(std::fs::read(node.dir.join("out/file"))? == b"text");
+    node.refuses(&["cache", "pin", &url("9")], "more than 8 nested")?;
+    node.refuses(&["cache", "pin", &url("null")], "neither images nor layers")
 }
