@@ -198,10 +198,11 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     });
     daemon.ended().await;
     signals.abort();
+    // Whoever sees the socket close may delete the directory, and a later line would make it again.
+    tracing::info!("nydusd stopped");
     if let Some(api) = api {
         api.close().await;
     }
-    tracing::info!("nydusd stopped");
     Ok(())
 }
 

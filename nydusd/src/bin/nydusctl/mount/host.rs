@@ -219,7 +219,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // nydusd closes its socket before it writes its last line, which makes the log again.
+    // The nydusd of an earlier release closes its socket before it writes its last line, which makes the log again.
     while fs::remove_dir_all(&state).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty)
         && begun.elapsed() < STOP_TIMEOUT
     {
