@@ -93,6 +93,12 @@ pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
 /// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the default path.
 pub(crate) fn template(config: Option<PathBuf>) -> anyhow::Result<Option<PathBuf>> {
     let named = path(&load(config, SNAPSHOTTER_CONFIG)?["daemon"]["nydusd_config"]);
+    if let Some(missing) = named.as_ref().filter(|file| !file.exists()) {
+        super::terminal::note(&format!(
+            "Note: {} (daemon.nydusd_config) does not exist, and is not used",
+            missing.display()
+        ));
+    }
     Ok(named.into_iter().chain([TEMPLATE.into()]).find(|file| file.exists()))
 }
 
