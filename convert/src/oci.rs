@@ -73,7 +73,7 @@ pub struct Descriptor {
     /// Size in bytes.
     pub size: u64,
     /// Alternative download URLs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "null_is_empty")]
     pub urls: Vec<String>,
     /// Annotations.
     #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "null_is_empty")]
@@ -89,7 +89,9 @@ pub struct Descriptor {
 /// Annotations, by key.
 pub type Annotations = BTreeMap<String, String>;
 
-fn null_is_empty<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Annotations, D::Error> {
+fn null_is_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
@@ -205,7 +207,12 @@ pub struct Platform {
     #[serde(rename = "os.version", default, skip_serializing_if = "Option::is_none")]
     pub os_version: Option<String>,
     /// Operating system features.
-    #[serde(rename = "os.features", default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        rename = "os.features",
+        default,
+        skip_serializing_if = "Vec::is_empty",
+        deserialize_with = "null_is_empty"
+    )]
     pub os_features: Vec<String>,
 }
 
@@ -330,6 +337,13 @@ mod tests {
 
     fn platform(text: &str) -> Platform {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn null_lists_are_empty() {
+        let text = r#"{"digest": "d", "size": 1, "urls": null, "platform": {"os": "linux", "architecture": "amd64", "os.features": null}}"#;
+        let expected = Descriptor { platform: Some(platform("linux/amd64")), ..Descriptor::new("", "d", 1) };
+        assert_eq!(serde_json::from_str::<Descriptor>(text).unwrap(), expected);
     }
 
     #[test]
