@@ -30,6 +30,7 @@ const MAX_RESPONSE: usize = 256 << 20;
 const SILENCE: Duration = Duration::from_secs(600);
 /// How long a request that fails for a passing reason is repeated without progress: the mirror may be restarting.
 const PATIENCE: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) const URLS: &str = "\
@@ -183,7 +184,11 @@ impl Mirror {
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        Client::unix(&self.socket).send(request, body).await.map_err(|error| self.describe(error))
+        let client = Client::unix(&self.socket).with_timeout(PATIENCE);
+        tokio::select! {
+            response = client.send(request, body) => response.map_err(|error| self.describe(error)),
+            error = hang_of(&client) => Err(broken(error)),
+        }
     }
 
     fn describe(&self, error: Error) -> Failure {
@@ -261,6 +266,16 @@ impl Mirror {
     }
 }
 
+/// Returns once the mirror answers nothing at all. A request itself may take any time, for a slow source or a large upload.
+async fn hang_of(client: &Client) -> Error {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        if let Err(error @ Error::Timeout(_)) = client.get("/").await {
+            return error;
+        }
+    }
+}
+
 /// Returns the next bytes of a body, or none at its end.
 pub(super) async fn next(body: &mut Incoming) -> Result<Option<Bytes>, Failure> {
     let frame = tokio::time::timeout(SILENCE, body.frame()).await.map_err(broken)?.transpose().map_err(broken)?;
@@ -274,6 +289,15 @@ pub(super) async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_mirror_fails_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let _listener = std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let mirror = Mirror::at(dir.path());
+        let error = tokio::time::timeout(SILENCE, mirror.get("/any", &[], 0)).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("no answer within 30s"), "{error}");
+    }
 
     #[test]
     fn times_have_units() {
