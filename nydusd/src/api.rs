@@ -1,6 +1,6 @@
 //! The types and the client of the HTTP API on a daemon's unix socket, shared by nydusd, the snapshotter and `nydusctl`.
 
-pub use nydus_control::address;
+pub mod address;
 #[doc(hidden)]
 pub mod cache;
 pub mod client;
