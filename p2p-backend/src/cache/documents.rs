@@ -22,7 +22,8 @@ use super::files::{Stamp, allocated, stamp};
 use super::store::{Allocation, Store};
 
 /// Documents take this fraction of the cache's room, up to this many bytes.
-const SHARE: (u64, u64) = (16, 1 << 30);
+const SHARE_FRACTION: u64 = 16;
+const MAX_SHARE: u64 = 1 << 30;
 /// Readers of a larger file share one copy in memory.
 const LARGE: u64 = 256 << 10;
 /// A use is recorded on the disk once in this many microseconds.
@@ -171,7 +172,7 @@ impl DocumentStore {
     }
 
     fn budget(&self) -> u64 {
-        (self.store.room() / SHARE.0).min(SHARE.1)
+        (self.store.room() / SHARE_FRACTION).min(MAX_SHARE)
     }
 
     /// Evicts what exceeds the documents' share of the cache. Blocks.
@@ -183,7 +184,7 @@ impl DocumentStore {
 
     /// Evicts the least recently used until they have their share of a cache of `size` bytes. Returns the freed bytes. Blocks.
     pub(crate) fn prune(&self, size: u64) -> u64 {
-        let (most, index) = ((size / SHARE.0).min(SHARE.1), lock(&self.index));
+        let (most, index) = ((size / SHARE_FRACTION).min(MAX_SHARE), lock(&self.index));
         let before = index.allocated;
         if before <= most {
             return 0;
@@ -212,7 +213,7 @@ mod tests {
     use crate::counters::Metrics;
 
     fn open(dir: &std::path::Path) -> DocumentStore {
-        let limits = Limits { quota: Some(SHARE.0 * 8 * BLOCK), ..Limits::NONE };
+        let limits = Limits { quota: Some(SHARE_FRACTION * 8 * BLOCK), ..Limits::NONE };
         let documents = DocumentStore::new(Store::open(dir, limits, Arc::new(Metrics::new())).unwrap());
         documents.load();
         documents
