@@ -202,6 +202,9 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let state = state.with_context(|| {
         format!("`nydusctl mount` has mounted nothing at {}, unless with another --work-dir", dir.display())
     })?;
+    // nydusd saves its profile after it has closed its socket, which would make the directory again. A zombie has no `exe`.
+    let pid = HolderClient::of(&state.join("api.sock")).status().ok().and_then(|status| status.pid);
+    let is_running = || pid.is_some_and(|pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok());
     match nix::mount::umount(&dir) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(Errno::EBUSY) => bail!("{0} is in use; end the programs that `fuser -vm {0}` shows", dir.display()),
@@ -210,7 +213,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     fs::remove_file(state.join("mountpoint"))
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
     let begun = Instant::now();
-    while is_served(&state).await {
+    while is_running() || is_served(&state).await {
         if begun.elapsed() > STOP_TIMEOUT {
             terminal::note(
                 "Note: a container or another mount still has the files; nydusd ends with it, and the next mount frees its cache",
@@ -219,7 +222,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // The nydusd of an earlier release closes its socket before it writes its last line, which makes the log again.
+    // Without a holder, the process is not known, and may still write.
     while fs::remove_dir_all(&state).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty)
         && begun.elapsed() < STOP_TIMEOUT
     {
