@@ -60,7 +60,8 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     let before = poll();
     wait::until("the unload", || poll() == before && prefetch().hit_chunks == 0 && unloads(&sandbox) == 1).unwrap();
     wait::until("closed cache files", || open_files(daemon.pid().as_raw(), ".blob.data") == 0).unwrap();
-    let (idle, requests) = (prefetch(), registry.requests().len());
+    let idle = prefetch();
+    let requests = registry.requests().len();
     assert!(idle.unused_chunks > 0 && poll() == before && loads(&sandbox) == 0);
 
     assert!(root.join("small").is_dir());
@@ -146,7 +147,8 @@ fn containers_load_image_and_prefetch_start() {
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, DEBUG);
     let (holder, client) = (HolderClient::of(&sandbox.path("api.sock")), first.client());
-    let (bootstrap, config) = (file("v6-prefetch", "bootstrap"), sandbox.config(backend_of(&registry)));
+    let bootstrap = file("v6-prefetch", "bootstrap");
+    let config = sandbox.config(backend_of(&registry));
     let report = |containers| {
         let change = CacheChange { containers: [("/1".to_owned(), containers)].into(), ..CacheChange::default() };
         block_on(client.change_cache(&change)).unwrap();

@@ -491,7 +491,8 @@ impl Blob {
     fn read_checked(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<io::Result<Option<Bytes>>> {
         loop {
             let punches = self.punches.load(Ordering::SeqCst);
-            let ((sum, checked), is_offloaded) = (self.ready(piece)?, self.is_offloaded(piece));
+            let (sum, checked) = self.ready(piece)?;
+            let is_offloaded = self.is_offloaded(piece);
             let checked = checked && access != Access::Check && !is_offloaded;
             let range = if checked && access == Access::Buffered { within.clone() } else { self.extent(piece) };
             let read = if is_offloaded { self.read_offloaded(piece, sum) } else { self.read_file(&range, access) };
@@ -618,7 +619,9 @@ impl Blob {
     /// Makes `daemon`, which has all pieces with these sums, their holder. Those that are in flight or differ stay as they are.
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
         let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
-        let (files, group, mut claims) = (self.files.open(true)?, FetchGroup::new([0; 32], false), Vec::new());
+        let files = self.files.open(true)?;
+        let group = FetchGroup::new([0; 32], false);
+        let mut claims = Vec::new();
         let mut freed = Vec::new();
         for (piece, sum) in (0..self.pieces()).zip(sums) {
             match self.ready(piece) {

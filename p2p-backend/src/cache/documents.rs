@@ -184,7 +184,8 @@ impl DocumentStore {
 
     /// Evicts the least recently used until they have their share of a cache of `size` bytes. Returns the freed bytes. Blocks.
     pub(crate) fn prune(&self, size: u64) -> u64 {
-        let (most, index) = ((size / SHARE_FRACTION).min(MAX_SHARE), lock(&self.index));
+        let most = (size / SHARE_FRACTION).min(MAX_SHARE);
+        let index = lock(&self.index);
         let before = index.allocated;
         if before <= most {
             return 0;

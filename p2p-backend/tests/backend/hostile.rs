@@ -179,7 +179,8 @@ async fn proof_mode_serves_no_unproved_bytes() {
         }
     });
     // One group may have two homes while the members' lists are still being compared.
-    let (sent, group) = (registry.sent(), 4 * PIECE as usize);
+    let sent = registry.sent();
+    let group = 4 * PIECE as usize;
     assert!(sent <= content.len() * 105 / 100 + group, "the registry sent {sent} bytes of {}", content.len());
 
     let content = random_bytes(24_999_999);

@@ -210,7 +210,9 @@ fn sha256(path: &Path) -> anyhow::Result<Digest> {
 
 /// Returns the sha256 of a file. `read` gets the length of each part.
 pub(super) fn hash(path: &Path, mut read: impl FnMut(u64)) -> std::io::Result<Digest> {
-    let (mut file, mut hash, mut buffer) = (nydus_host::input::open(path)?.0, Sha256::default(), vec![0; 256 << 10]);
+    let mut file = nydus_host::input::open(path)?.0;
+    let mut hash = Sha256::default();
+    let mut buffer = vec![0; 256 << 10];
     while let length @ 1.. = file.read(&mut buffer)? {
         hash.update(&buffer[..length]);
         read(length as u64);

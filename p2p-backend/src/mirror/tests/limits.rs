@@ -126,7 +126,8 @@ async fn cache_yields_to_other_programs() {
     wait::until_async("the working minimum is left", async || du(&data) <= 2 * MIB).await.unwrap();
     assert!(du(&data) > MIB);
 
-    let (before, tiny) = (origin.sent(), blob(&origin, MIB + 9, 8));
+    let before = origin.sent();
+    let tiny = blob(&origin, MIB + 9, 8);
     assert_eq!(node.part(&tiny.0, &format!("bytes={MIB}-")).await.2, tiny.1[MIB..]);
     assert_eq!(read(&node, &origin, &blobs[2]).await, 6 * MIB);
     node.stop().await;

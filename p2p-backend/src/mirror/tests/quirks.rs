@@ -62,7 +62,8 @@ async fn preconditions_apply_between_authorization_and_fetch() {
     let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
     let referrers = origin.referrers("a", &digest(b"{}"));
     let node = Node::start(dir.path(), &origin, "").await;
-    let (same, other) = (format!("\"{}\"", digest(b"{}")), "\"other\"");
+    let same = format!("\"{}\"", digest(b"{}"));
+    let other = "\"other\"";
     for path in [&*blob, "/v2/a/manifests/latest", &manifest, &referrers] {
         for method in [Method::HEAD, Method::GET] {
             let ask = |name: &str, tag: &str| send(node.request(method.clone(), path).header(name, tag));

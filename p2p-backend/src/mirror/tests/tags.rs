@@ -84,7 +84,8 @@ async fn fallback_expires_with_grant() {
 async fn mirror_fallback_never_replaces_newer_answer() {
     let origin = MockRegistry::start();
     // The mirror reads a separate registry under the same name, so that it can fail alone.
-    let (dirs, behind) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), MockRegistry::start());
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let behind = MockRegistry::start();
     behind.manifest("a", "latest", "old");
     let entry = format!("[[registry]]\nname = \"{}\"\nurl = \"http://{}\"", origin.host, behind.host);
     let mirror = Node::with(config(dirs[0].path(), &[], &entry), origin.host.clone()).await;

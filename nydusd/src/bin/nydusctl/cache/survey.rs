@@ -346,7 +346,8 @@ impl Survey {
     }
 
     async fn ask_mirror(&mut self, dir: &Path) {
-        let (client, at) = (Client::new(dir.join(socket::SOCKET)), dir.display());
+        let client = Client::new(dir.join(socket::SOCKET));
+        let at = dir.display();
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
             Ok(socket::Cache { path, limits, disk, used, blobs, sources, items }) => {
                 (self.sources, self.items) = (sources, items);
