@@ -198,7 +198,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     });
     daemon.ended().await;
     signals.abort();
-    // Whoever sees the socket close may delete the directory, and a later line would make it again.
+    // A client may delete the directory once the socket has closed, and a later line would recreate it.
     tracing::info!("nydusd stopped");
     if let Some(api) = api {
         api.close().await;

@@ -50,7 +50,7 @@ pub(super) struct ContentRequest {
     pub(super) prefetches: bool,
 }
 
-/// Decides who may read a blob or a manifest.
+/// Authorizes requests for blobs and manifests.
 #[derive(Debug)]
 pub(super) struct Admission {
     driver: Arc<Driver>,

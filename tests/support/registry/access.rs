@@ -1,4 +1,4 @@
-//! Who may read which repository, and who gets a token.
+//! Access rules of repositories, and the issuing of tokens.
 
 use std::collections::HashMap;
 

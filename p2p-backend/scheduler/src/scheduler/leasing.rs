@@ -77,7 +77,7 @@ impl Scheduler {
     }
 
     fn grant_lease(&mut self, id: IncomingId, scope: Scope, mask: Mask) {
-        // The search for replicas may have asked this peer in vain a moment ago. From now on it is the one source.
+        // A miss in the search for replicas may have put this peer in backoff, and it is now the only source.
         for at in scope.places(mask) {
             self.downloads.update(at, |download| download.attempts.end_backoff(&scope.peer));
         }

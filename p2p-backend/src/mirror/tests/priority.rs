@@ -95,7 +95,7 @@ async fn prefetch_outlasts_demand_timeout() {
     let path = origin.blob("a", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"500ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
-    // The check outlives a caller whom the short limit for headers has sent away.
+    // The check outlives a request that has reached the short headers timeout.
     wait::until_async("the grant", async || send(node.request(Method::HEAD, &path)).await.0 == 200).await.unwrap();
     origin.set(Mode::Stall);
     let waiting = prefetch(&node, &path, "bytes=0-9").send().await.unwrap();
