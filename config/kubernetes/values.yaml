@@ -11,7 +11,7 @@ state: present
 # Registries that the mirror serves, besides Docker Hub, the registry of `image` and `publicRegistries`.
 registries: []
 #  - name: registry.example.com:5000       # as in the names of images
-#    url: http://registry.example.com:5000 # default: https:// and the name
+#    url: http://registry.example.com:5000 # default: as the node's containerd reaches it
 #    ca: |                                 # PEM, if the nodes' systems do not trust it
 #    skipVerify: false
 publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
@@ -85,6 +85,8 @@ installer:
 mirror:
   # Send containerd's own pulls through the mirror too. Always on without the snapshotter.
   plainImages: false
+  # Give the mirror the client certificates and headers of the node's hosts.toml. All who reach 127.0.0.1:4001 then read with them.
+  lendHosts: false
   # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
   existingSecret: ""
   # The node label that names the zone, such as topology.kubernetes.io/zone.

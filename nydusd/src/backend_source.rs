@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use nydus_registry::route::Alternative;
-use nydus_registry::{Config, Credential, CredentialSource};
+use nydus_registry::{Config, Credential, CredentialSource, hosts};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -69,6 +69,11 @@ pub(crate) type Responses = BTreeMap<String, Value>;
 type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
+    /// Has this process reach registries at the hosts that the snapshotter has found. They are in a file, which outlasts the snapshotter.
+    pub(crate) fn follow_hosts(&self) {
+        hosts::follow(self.socket.with_file_name(hosts::FILE));
+    }
+
     /// Returns the source of credentials and alternatives for the image at `mountpoint`.
     pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
         self.of_mount_with(mountpoint, Responses::new(), Box::new(|_, _| ()))

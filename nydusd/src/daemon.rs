@@ -171,6 +171,9 @@ struct State {
 impl Daemon {
     /// Creates a daemon in state INIT.
     pub fn new(settings: Settings, runtime: Handle) -> Self {
+        if let Some(source) = &settings.backend_source {
+            source.follow_hosts();
+        }
         let state = State { reported: DaemonState::Init, session: None, ending: Ending::Stop };
         let inner = Arc::new(Inner {
             settings,

@@ -7,6 +7,7 @@ mod features;
 mod front;
 mod health;
 mod heap;
+mod hosts;
 mod listeners;
 mod upkeep;
 

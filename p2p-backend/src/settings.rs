@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
-use nydus_registry::registry::WHOLE_BLOB;
+use nydus_registry::registry::{WHOLE_BLOB, host_of};
 use serde::{Deserialize, Deserializer};
 
 use crate::cluster;
@@ -73,6 +73,9 @@ pub(crate) struct Settings {
     /// How long a transfer goes on without a caller or peer. It has no key; tests shorten it.
     #[serde(skip)]
     pub(crate) abandon_after: Duration,
+    /// The registries that have a `url` in the file. [`Config::checked`] gives one to all.
+    #[serde(skip)]
+    with_url: Vec<String>,
 }
 
 impl Default for Settings {
@@ -102,6 +105,7 @@ impl Default for Settings {
             sources: Vec::new(),
             limits: Limits::default(),
             abandon_after: ABANDON_AFTER,
+            with_url: Vec::new(),
         }
     }
 }
@@ -148,7 +152,15 @@ impl Settings {
         }
         source::check(&file.sources)?;
         file.proxy.check()?;
-        Ok(Self { limits, ..file })
+        let with_url =
+            file.registries.iter().filter(|entry| entry.url.is_some()).map(|entry| canonical(&entry.name)).collect();
+        Ok(Self { limits, with_url, ..file })
+    }
+
+    /// Whether the node's hosts say where a registry is read: they do unless its `url` is given.
+    pub(crate) fn follows_hosts(&self, registry: &Registry) -> bool {
+        let default = format!("https://{}", host_of(&registry.name)).parse().ok();
+        registry.url == default && !self.with_url.contains(&registry.name)
     }
 
     /// Returns the scheduler's part.

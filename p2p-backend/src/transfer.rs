@@ -487,6 +487,11 @@ impl Driver {
         self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
     }
 
+    /// From now on, what a caller without a credential may read from `registry` is not public.
+    pub(crate) fn lend(&self, registry: &str) {
+        self.state().scheduler.lend(registry);
+    }
+
     /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
     pub(crate) fn reads_ranges(&self) -> bool {
         self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()

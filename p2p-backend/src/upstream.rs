@@ -8,6 +8,7 @@
 mod answer;
 pub(crate) mod consent;
 pub(crate) mod files;
+mod hosts;
 pub(crate) mod hub;
 pub(crate) mod index;
 mod link;
@@ -26,8 +27,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderValue, Method};
+use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
+use nydus_registry::registry::Client;
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_scheduler::port::Upstream;
 
@@ -205,6 +207,19 @@ impl Upstreams {
             Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
             _ => Ok(answer),
         }
+    }
+
+    /// Returns the client of the host whose challenge a caller of `call` has to answer; none if a host serves it without.
+    pub(crate) async fn challenger(&self, call: &Call<'_>) -> Result<Option<Client>, UpstreamError> {
+        let link = &*self.links.get(Upstream::Registry, call.registry)?;
+        if link.hosts.len() > 1 {
+            match self.registry(Upstream::Registry, link).open(call).await {
+                Ok(_) => return Ok(None),
+                Err(UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(hosts::of_callers(link, call.repo).client.clone()))
     }
 
     fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {

@@ -11,9 +11,9 @@ use toml::Table;
 use crate::api::server::SocketOwner;
 use crate::cli::Cli;
 use crate::daemons::{Mode, Recovery};
-use crate::kubernetes;
 use crate::layout::{Layout, fits_socket};
 use crate::snapshots::plain;
+use crate::{hosts, kubernetes};
 
 mod keys;
 
@@ -146,6 +146,7 @@ pub struct Settings {
     pub(crate) shares_content: bool,
     /// The program that mounts the overlays on lazy images, if any.
     pub(crate) helper: Option<String>,
+    pub(crate) hosts: hosts::Options,
 }
 
 impl From<Config> for Settings {
@@ -160,6 +161,7 @@ impl From<Config> for Settings {
             mirror: MIRROR_DIR.into(),
             shares_content: true,
             helper: None,
+            hosts: hosts::Options::default(),
         }
     }
 }
@@ -331,12 +333,27 @@ impl Config {
             referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
         };
         let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
+        let hosts = hosts::Options {
+            directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
+            lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
+        };
         let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
         let helper = path(&cli.nydus_overlayfs_path, "snapshot.nydus_overlayfs_path", "nydus-overlayfs");
         let helper =
             (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true)).then(|| helper_name(&helper)).transpose()?;
         Ok((
-            Settings { config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content, helper },
+            Settings {
+                config,
+                sync_remove,
+                providers,
+                containerd,
+                kubernetes,
+                plain,
+                mirror,
+                shares_content,
+                helper,
+                hosts,
+            },
             warnings,
         ))
     }

@@ -13,6 +13,7 @@
 //!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
 //!       socket/own.sock                        the snapshotter's API for nydusd (credentials, sources) and nydusctl (images)
+//!       socket/hosts.json                      where containerd reaches each registry, client certificates included (0600)
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of indexes and bootstraps
 //!       cache/                                 blob caches, unless the template names another directory
@@ -157,6 +158,12 @@ impl Layout {
     /// The socket on which the snapshotter serves its daemons.
     pub fn own_socket(&self) -> PathBuf {
         self.root.join("socket/own.sock")
+    }
+
+    /// The hosts of registries. nydusd finds the file beside that socket.
+    #[doc(hidden)]
+    pub fn hosts(&self) -> PathBuf {
+        self.own_socket().with_file_name(nydus_registry::hosts::FILE)
     }
 
     /// A daemon's log.

@@ -6,7 +6,7 @@
 //! - [`api`] serves containerd, kubelet's image service, the system API and metrics.
 //! - [`snapshots`] plans and carries out the snapshot operations.
 //! - [`daemons`] runs nydusd and mounts images. It learns their other sources from containerd (`repositories`).
-//! - [`auth`] resolves registry credentials.
+//! - [`auth`] resolves registry credentials, and `hosts` finds where containerd reaches each registry.
 //! - [`meta`] is the database, [`layout`] has the paths, and [`labels`] parses containerd's labels.
 // To prove the future of a registry read `Send`, the compiler descends through more than its default of 128 types.
 #![recursion_limit = "256"]
@@ -19,6 +19,8 @@ mod compat;
 pub mod config;
 mod containerd;
 pub mod daemons;
+#[doc(hidden)]
+pub mod hosts;
 mod kubernetes;
 pub mod labels;
 pub mod layout;

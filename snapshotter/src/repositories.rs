@@ -130,6 +130,10 @@ impl Repositories {
         self.changes.subscribe()
     }
 
+    pub(crate) fn caller(&self) -> watch::Receiver<Option<i32>> {
+        self.caller.subscribe()
+    }
+
     /// Records the process behind a new connection, if it is containerd.
     pub(crate) fn record_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {

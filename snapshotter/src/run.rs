@@ -24,6 +24,7 @@ use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
+use crate::hosts::Watcher;
 use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
@@ -50,8 +51,18 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings { mut config, sync_remove, providers, containerd, kubernetes, plain, mirror, shares_content, helper } =
-        settings;
+    let Settings {
+        mut config,
+        sync_remove,
+        providers,
+        containerd,
+        kubernetes,
+        plain,
+        mirror,
+        shares_content,
+        helper,
+        hosts,
+    } = settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
@@ -109,6 +120,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
         None => None,
     };
+    let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     let (repositories, mirror) = (daemons.repositories(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
     let plain =
@@ -172,7 +184,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
             tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");
         }
     });
-    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
+    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics).with_hosts(hosts)));
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
         && let Err(error) = crate::notify::send(&address, "READY=1")

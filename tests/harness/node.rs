@@ -59,6 +59,8 @@ pub struct Setup {
     pub environment: Vec<(String, String)>,
     /// Whether nydusd bypasses the node's mirror.
     pub direct: bool,
+    /// Whether only containerd's `hosts.toml` says how the registry is reached.
+    pub only_hosts: bool,
     /// Whether the snapshotter knows the mirror's `data_dir`.
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
@@ -103,6 +105,7 @@ impl Setup {
             cache_quota: None,
             environment: Vec::new(),
             direct: false,
+            only_hosts: false,
             shares_content: false,
             experimental: Vec::new(),
             metrics: None,
@@ -215,6 +218,16 @@ impl Node {
         let builder = if setup.idle_indexing { String::new() } else { format!("nydusimage_path = {eager:?}\n") };
         let mut sections = image_service.unwrap_or_default();
         sections.extend(setup.shares_content.then(|| format!("[mirror]\ndata_dir = {:?}\n", dir.join("p2p"))));
+        if let Some(private) = setup.private.as_ref().filter(|private| private.lazy_ca != private.ca) {
+            // Hides containerd's CA.
+            let folder = dir.join("hosts").join(&setup.registry);
+            std::fs::create_dir_all(&folder)?;
+            std::fs::write(
+                folder.join("hosts.toml"),
+                format!("server = {:?}\nca = {:?}", setup.registry, private.lazy_ca),
+            )?;
+            sections += &format!("[remote.mirrors_config]\ndir = {:?}\n", dir.join("hosts"));
+        }
         sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
         sections.extend(setup.experimental.first().map(|_| "[experimental]\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
@@ -364,6 +377,7 @@ fn mirror_config(setup: &Setup) -> Result<Config> {
         config = config.text(&format!("[[mirror]]\nurl = {url:?}\ntrusted = true"));
     }
     config = match &setup.private {
+        None if setup.only_hosts => config.text(&format!("[[registry]]\nname = {:?}", setup.registry)),
         None => config.registry(&setup.registry),
         Some(private) => config.tls_registry(&setup.registry, &private.lazy_ca),
     };
@@ -420,11 +434,11 @@ fn nydusd_config(dir: &Path, mirror: &Mirror, setup: &Setup) -> Value {
     if setup.direct {
         config["device"]["backend"]["config"]["mirrors"] = json!([]);
     }
-    if let Some(private) = &setup.private {
+    if setup.private.is_some() || setup.only_hosts {
         let backend = &mut config["device"]["backend"]["config"];
         backend["scheme"] = json!("https");
         backend["skip_verify"] = json!(false);
-        backend["ca_cert_files"] = json!([private.lazy_ca]);
+        backend["ca_cert_files"] = setup.private.iter().map(|private| json!(private.lazy_ca)).collect();
     }
     if let Some(seconds) = setup.read_deadline {
         config["read_deadline"] = json!(seconds);

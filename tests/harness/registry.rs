@@ -10,6 +10,7 @@ mod h2_server;
 pub mod response_quirk;
 pub mod resumable;
 pub mod scripted;
+pub mod site_host;
 pub mod throttling_proxy;
 mod tls;
 

@@ -13,7 +13,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ServerConfig, crypto};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 
 use crate::needs::{Need, met};
 
@@ -72,11 +74,31 @@ impl Authority {
 
     /// Returns the server's side of TLS, which offers `protocols` by ALPN.
     pub fn acceptor(&self, protocols: &[&[u8]]) -> Result<TlsAcceptor> {
+        self.acceptor_with(protocols, WebPkiClientVerifier::no_client_auth())
+    }
+
+    /// Returns a server's side that demands a client certificate of this CA.
+    pub fn mutual_acceptor(&self) -> Result<TlsAcceptor> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.ca())?)?;
+        let provider = Arc::new(crypto::ring::default_provider());
+        self.acceptor_with(&[], WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?)
+    }
+
+    /// Adds `client.cert`, `client.key` and `ca.crt`, which makes its directory a folder in Docker's layout.
+    pub fn issue_client(&self) -> Result<()> {
+        std::fs::copy(self.ca(), self.file("ca.crt"))?;
+        std::fs::write(self.file("usage"), "extendedKeyUsage=clientAuth\n")?;
+        self.openssl(&format!("req {NEW_KEY} -keyout client.key -out client.csr -subj /CN=node"))?;
+        self.openssl("x509 -req -in client.csr -CA ca.pem -CAkey ca.key -days 2 -extfile usage -out client.cert")
+    }
+
+    fn acceptor_with(&self, protocols: &[&[u8]], clients: Arc<dyn ClientCertVerifier>) -> Result<TlsAcceptor> {
         let chain = CertificateDer::pem_file_iter(self.file("server.pem"))?.collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_file(self.file("server.key"))?;
         let mut config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
+            .with_client_cert_verifier(clients)
             .with_single_cert(chain, key)?;
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(TlsAcceptor::from(Arc::new(config)))

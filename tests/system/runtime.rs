@@ -8,6 +8,7 @@ mod containerd;
 mod doctor;
 mod estargz;
 mod golden;
+mod hosts;
 mod many_layers;
 mod ownership;
 mod programs;

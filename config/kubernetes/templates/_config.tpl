@@ -12,7 +12,7 @@
 {{- range .Values.registries }}
   {{- $name := ternary "docker.io" .name (has .name $hub) }}
   {{- $url := ternary "registry-1.docker.io" .name (has .name $hub) | printf "https://%s" }}
-  {{- $_ := set $all $name (merge (dict) . (dict "url" $url)) }}
+  {{- $_ := set $all $name (merge (dict "hasUrl" (not (empty .url))) . (dict "url" $url)) }}
 {{- end }}
 {{- toYaml $all }}
 {{- end }}
@@ -39,7 +39,9 @@ swarm:
 registry:
 {{- range $name, $registry := include "shoal.registries" . | fromYaml }}
   - name: {{ quote $name }}
+    {{- if $registry.hasUrl }}
     url: {{ quote $registry.url }}
+    {{- end }}
     skip_verify: {{ $registry.skipVerify | default false }}
     ca_files: [{{ if $registry.ca }}/etc/shoal/registry-ca.crt{{ end }}]
 {{- end }}
@@ -81,7 +83,11 @@ version: 1
 daemon: {nydusd_config: /etc/nydus/config.json}
 log: {log_to_stdout: true}
 system: {enable: true}
-mirror: {data_dir: {{ printf "%s/data" (include "shoal.mirrorDirectory" .) | quote }}}
+mirror:
+  data_dir: {{ printf "%s/data" (include "shoal.mirrorDirectory" .) | quote }}
+  {{- if .Values.mirror.lendHosts }}
+  lend_hosts: true
+  {{- end }}
 {{- if .Values.lazyPlainImages }}
 experimental: {enable_cluster_index: true}
 {{- end }}
@@ -142,6 +148,7 @@ mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- if and .Values.containerd.configure (or .Values.mirror.plainImages .Values.lazyPlainImages (not .Values.snapshotter.enabled)) }}
   {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name $registry.url }}{{ end }}
 {{- end }}
+lendsHosts: {{ .Values.mirror.lendHosts | default false }}
 mirroredPulls: {{ toJson $pulls }}
 mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
 {{- if .Values.snapshotter.enabled }}

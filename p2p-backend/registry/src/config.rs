@@ -300,7 +300,7 @@ impl fmt::Debug for Proxy {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mirror {
-    /// `http://host:port` or `https://host:port`; the default scheme is `http`, and a path is ignored for a registry.
+    /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path that lacks it.
     pub host: String,
     /// The health check URL; a status below 500 is healthy. Defaults to `<host>/v2/`.
     pub ping_url: String,

@@ -175,10 +175,10 @@ pub(crate) fn store_advice(error: &RegistryError) -> &'static str {
 pub(crate) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {
-            "; add its CA certificate to `ca_cert_files`, or install the system's ca-certificates"
+            "; add its CA certificate to containerd's hosts.toml or to `ca_cert_files`, or install the system's ca-certificates"
         }
         RegistryError::Http(error) if error.is_without_tls() => {
-            "; if that registry has no TLS, set `scheme` to `http` in nydusd's configuration"
+            "; if that registry has no TLS, say so in containerd's hosts.toml, or set `scheme` to `http` in nydusd's configuration"
         }
         RegistryError::Http(HttpError::Connect { proxy: Some(_), .. }) => {
             "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through"

@@ -15,6 +15,7 @@
 
 mod authorities;
 mod body;
+mod certificates;
 mod environment;
 mod error;
 mod lanes;
@@ -35,6 +36,8 @@ use reqwest::{Method, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 
 pub use body::Body;
+#[doc(hidden)]
+pub use certificates::{CertificateFile, Certificates};
 pub use error::HttpError;
 pub use pools::Pools;
 #[doc(hidden)]
@@ -136,6 +139,8 @@ pub struct Http(Arc<Inner>);
 struct Inner {
     options: HttpOptions,
     tls: ClientConfig,
+    /// For the proxy of a tunnel, which is always verified.
+    proxy_tls: ClientConfig,
     lanes: Arc<Lanes>,
     environment: Environment,
     /// Whether the rule of `public` applies.
@@ -156,6 +161,7 @@ impl Http {
     fn new(
         options: HttpOptions,
         contents: &[Vec<u8>],
+        certificates: &Certificates,
         is_public_only: bool,
         socket: Option<PathBuf>,
     ) -> Result<Self, HttpError> {
@@ -166,12 +172,19 @@ impl Http {
             authorities::read(pem, &mut authorities)
                 .map_err(|reason| HttpError::Certificates { path: path.clone(), reason })?;
         }
-        let tls = authorities::config(authorities).map_err(|error| HttpError::Client(error.to_string()))?;
+        authorities.add_parsable_certificates(certificates.roots().map_err(HttpError::Client)?);
+        let config = |skip_verify| {
+            authorities::config(authorities.clone(), skip_verify).map_err(|error| HttpError::Client(error.to_string()))
+        };
+        let proxy_tls = config(false)?;
+        let mut tls = config(options.tls.skip_verify)?;
+        tls.client_auth_cert_resolver = certificates.resolver().map_err(HttpError::Client)?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process();
         let http = Self(Arc::new(Inner {
             options,
             tls,
+            proxy_tls,
             lanes: Arc::default(),
             environment,
             is_public_only,
@@ -185,7 +198,8 @@ impl Http {
 
     /// Returns a pool whose connections all go to a unix socket.
     pub(crate) fn of_socket(socket: PathBuf, timeouts: Timeouts) -> Result<Self, HttpError> {
-        Self::new(HttpOptions { timeouts, proxy: Proxy::Direct, ..HttpOptions::default() }, &[], false, Some(socket))
+        let options = HttpOptions { timeouts, proxy: Proxy::Direct, ..HttpOptions::default() };
+        Self::new(options, &[], &Certificates::default(), false, Some(socket))
     }
 
     /// Returns the timeouts.
@@ -345,7 +359,7 @@ impl Http {
 
     fn build(&self, kind: Kind) -> Result<reqwest::Client, HttpError> {
         let refuse = |error: reqwest::Error| HttpError::Client(root_cause(&error));
-        let HttpOptions { tls, proxy, timeouts, reach } = &self.0.options;
+        let HttpOptions { proxy, timeouts, reach, .. } = &self.0.options;
         let mut builder = reqwest::Client::builder()
             .user_agent(agent())
             .redirect(reqwest::redirect::Policy::none())
@@ -362,11 +376,8 @@ impl Http {
             .http2_initial_stream_window_size(4 << 20)
             .http2_initial_connection_window_size(16 << 20)
             .http2_keep_alive_interval(Duration::from_secs(5))
-            .http2_keep_alive_timeout(timeouts.stall);
-        builder = match tls.skip_verify {
-            true => builder.tls_danger_accept_invalid_certs(true),
-            false => builder.tls_backend_preconfigured(self.0.tls.clone()),
-        };
+            .http2_keep_alive_timeout(timeouts.stall)
+            .tls_backend_preconfigured(self.0.tls.clone());
         builder = match proxy {
             _ if !kind.is_proxied() => builder.no_proxy(),
             Proxy::Direct => builder.no_proxy(),

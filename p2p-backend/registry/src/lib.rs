@@ -10,6 +10,8 @@ pub mod config;
 pub mod credentials;
 mod error;
 pub mod go_flags;
+#[doc(hidden)]
+pub mod hosts;
 pub mod http;
 #[doc(hidden)]
 pub mod image;

@@ -9,6 +9,7 @@
 mod auth;
 mod blob;
 mod call;
+mod endpoint;
 mod error;
 #[doc(hidden)]
 pub mod head;
@@ -43,6 +44,7 @@ use crate::store::Objects;
 #[doc(hidden)]
 pub use call::{Access, AuthIdentity, Call};
 use call::{AuthScheme, MAX_ERROR_BODY};
+use endpoint::Endpoint;
 #[doc(hidden)]
 pub use redirect::is_redirect;
 use token::Identity;
@@ -137,6 +139,7 @@ struct Inner {
     host: String,
     scheme: Scheme,
     base: OnceCell<Url>,
+    endpoint: Endpoint,
     http: Http,
     headers: HeaderMap,
     identity: Arc<Identity>,
@@ -224,7 +227,10 @@ impl Client {
         let Inner { host, scheme, http, traffic, .. } = &*self.0;
         let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), *scheme != Scheme::Http);
         let options = ClientOptions { scheme: *scheme, traffic: Arc::clone(traffic), ..ClientOptions::default() };
-        Self::assemble(host, http.clone(), Arc::new(identity), options, None)
+        let options = ClientOptions { headers: self.0.headers.clone(), ..options };
+        Ok(Self::assemble(host, http.clone(), Arc::new(identity), options, None)?
+            .at(self.0.endpoint.clone())
+            .with_headers_for_tokens())
     }
 
     fn assemble(
@@ -240,6 +246,7 @@ impl Client {
             host: host.to_owned(),
             scheme: options.scheme,
             base: OnceCell::new_with(objects.as_ref().map(|objects| objects.root.clone())),
+            endpoint: Endpoint::default(),
             http,
             headers: options.headers,
             identity,
@@ -315,6 +322,12 @@ impl Client {
         self.0.identity.is(credential)
     }
 
+    /// Returns whether the host has asked for a token or password.
+    #[doc(hidden)]
+    pub fn was_challenged(&self) -> bool {
+        !lock(&self.0.wanted).is_empty()
+    }
+
     /// Clears the cached challenges and redirect targets.
     pub(crate) fn forget(&self) {
         lock(&self.0.wanted).clear();
@@ -334,12 +347,13 @@ impl Client {
     #[doc(hidden)]
     pub async fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let base = self.0.base.get_or_try_init(|| self.find_base()).await?;
-        base.join(path).map_err(|_| RegistryError::Name(path.to_owned()))
+        self.0.endpoint.url(base, path)
     }
 
     async fn find_base(&self) -> Result<Url, RegistryError> {
         let (https, plain) = (base_url("https", &self.0.host)?, base_url("http", &self.0.host)?);
         match self.0.scheme {
+            _ if self.0.endpoint.has_either_scheme => Box::pin(self.prefer_tls(https, plain)).await,
             Scheme::Https => Ok(https),
             Scheme::Http => Ok(plain),
             Scheme::Auto if is_loopback(&plain) => {

@@ -12,6 +12,8 @@
 mod alternatives;
 mod eviction;
 mod health;
+mod host;
+mod lineup;
 mod manifests;
 mod priority;
 mod profile;

@@ -184,6 +184,13 @@ impl Scheduler {
         self.catalog.get(*object).size.claim().is_some()
     }
 
+    /// Adds a registry to [`Config::lent`].
+    pub fn lend(&mut self, registry: &str) {
+        if !self.cx.config.lent.iter().any(|name| name == registry) {
+            self.cx.config.lent.push(registry.to_owned());
+        }
+    }
+
     /// False once a view has shown that there are none.
     pub fn has_peers(&self) -> bool {
         !self.peers.is_empty()

@@ -14,7 +14,7 @@ use super::files::allocated;
 use super::store::StoreError;
 
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 10] = [
+const STATE_FILES: [&str; 11] = [
     "lock",
     "members",
     "forgotten",
@@ -25,6 +25,7 @@ const STATE_FILES: [&str; 10] = [
     "documents",
     "resumes",
     "collections",
+    nydus_registry::hosts::FILE,
 ];
 
 #[derive(Debug)]

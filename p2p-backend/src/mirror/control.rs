@@ -5,6 +5,7 @@
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
 //! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_control::socket`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
+//! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
@@ -31,6 +32,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 
 use super::features::Features;
+use super::hosts::HostsFile;
 use crate::cache::store::Inspector;
 use crate::pins::Pins;
 use crate::services::Services;
@@ -84,6 +86,7 @@ impl Control {
         let mut router = Router::new()
             .route("/cache", get(move |services| list(services, listed)))
             .route("/status", get(async move || Json(&status.cluster().await.full).into_response()))
+            .route("/hosts", get(hosts_sha256).put(replace_hosts).with_state(features.hosts.clone()))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/cache/verify", post(verify));
@@ -114,6 +117,18 @@ impl Control {
 async fn deleted(path: &Path) {
     while tokio::fs::try_exists(path).await.unwrap_or(false) {
         tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn hosts_sha256(State(hosts): State<Arc<HostsFile>>) -> String {
+    hosts.sha256()
+}
+
+async fn replace_hosts(State(hosts): State<Arc<HostsFile>>, body: Bytes) -> Reply {
+    match tokio::task::spawn_blocking(move || hosts.replace(&body)).await {
+        Ok(Ok(())) => Ok(StatusCode::NO_CONTENT.into_response()),
+        Ok(Err(error)) => Err((StatusCode::BAD_REQUEST, format!("malformed request: {error}"))),
+        Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
     }
 }
 

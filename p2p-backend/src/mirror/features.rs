@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::hosts::HostsFile;
 use crate::cluster::PeerRoutes;
 use crate::collections::Collections;
 use crate::documents::Documents;
@@ -50,6 +51,7 @@ impl Duty {
 /// All that answers callers, peers and the operator.
 #[derive(Debug)]
 pub(super) struct Features {
+    pub(super) hosts: Arc<HostsFile>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) logins: Arc<Logins>,
@@ -73,6 +75,7 @@ impl Features {
         parser: RequestParser,
         listen: SocketAddr,
     ) -> Arc<Self> {
+        let hosts = HostsFile::open(services, &settings.data_dir);
         let proxy = Proxy::new(services, settings, parser);
         let catalog = Catalog::new(services, settings);
         let logins = Logins::new(services);
@@ -88,6 +91,7 @@ impl Features {
         let status = Status::new(services, &proxy);
         pins.scope_records().await;
         Arc::new(Self {
+            hosts,
             proxy,
             catalog,
             logins,

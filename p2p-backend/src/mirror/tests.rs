@@ -3,6 +3,7 @@
 mod abandoned;
 mod auth;
 mod disk;
+mod hosts;
 mod layers;
 mod limits;
 mod priority;

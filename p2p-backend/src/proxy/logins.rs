@@ -12,7 +12,7 @@ use nydus_scheduler::AuthKeys;
 
 use super::ANY_MANIFEST;
 use crate::services::Services;
-use crate::upstream::Upstreams;
+use crate::upstream::{self, Upstreams};
 
 /// Beyond this many logins all are dropped, which costs a token each.
 const MAX_LOGINS: usize = 1024;
@@ -54,7 +54,7 @@ impl Logins {
         path: &str,
         theirs: Option<&HeaderValue>,
     ) -> Result<Option<HeaderValue>, LoginError> {
-        let (own, lends) = self
+        let (_, lends) = self
             .upstreams
             .links()
             .registry_client(registry)
@@ -70,6 +70,20 @@ impl Logins {
         let known = lock(&self.logins).get(&key).cloned();
         let credential = nydus_registry::Credential::from_auth(account)
             .map_err(|error| LoginError(StatusCode::BAD_REQUEST, error.to_string()))?;
+        let head = upstream::Call {
+            method: Method::HEAD,
+            registry,
+            repo: repository,
+            path,
+            accept: Some(&ANY_MANIFEST),
+            ..Default::default()
+        };
+        let own = match Box::pin(self.upstreams.challenger(&head)).await {
+            Ok(Some(challenger)) => challenger,
+            // The read that follows meets the same failure, and reports it.
+            Ok(None) | Err(_) => return Ok(known.and_then(|known| known.last)),
+        };
+        let known = known.filter(|known| known.client.host() == own.host());
         let attempt = async {
             let client = known.as_ref().map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
             let mut call =

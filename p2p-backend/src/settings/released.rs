@@ -373,8 +373,8 @@ fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
     if !url.username().is_empty() || url.password().is_some() {
         return value("credentials do not belong into a URL; use [registry.lend]".into());
     }
-    if !matches!(url.path(), "" | "/") || url.query().is_some() {
-        return value(format!("`{url}` has a path; give scheme, host and port only"));
+    if url.fragment().is_some() || url.query().is_some() {
+        return value(format!("`{url}` has a query or fragment; give scheme, host, port and path only"));
     }
     if !Reach::NotLinkLocal.covers_url(url) {
         return value(format!("`{url}` is a link-local address, which is never asked"));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::registry::Client;
 use prometheus_client::metrics::counter::Counter;
 
+use super::hosts::HostLink;
 use crate::origin::error::UpstreamError;
 
 /// Backoff for an unreachable mirror.
@@ -34,6 +35,10 @@ pub(super) struct Link {
     pub(super) trusted: bool,
     /// Uses a configured account for callers without credentials.
     pub(super) lends: bool,
+    /// If there are any, requests go to these and not to `client`.
+    pub(super) hosts: Vec<HostLink>,
+    /// A host that may lead back here, and so is told the hops.
+    pub(super) may_be_mirror: bool,
     /// It has redirected the HEAD request for a blob, so checks of blobs begin with GET.
     pub(super) redirects: AtomicBool,
     /// Only for a source.
@@ -55,6 +60,8 @@ impl Link {
             lends,
             redirects: AtomicBool::new(false),
             received: None,
+            hosts: Vec::new(),
+            may_be_mirror: false,
             unreachable_until: Mutex::default(),
             last_logged: Mutex::default(),
             problem: Mutex::default(),

@@ -1,14 +1,18 @@
 //! The clients of all configured upstreams.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_registry::credentials::Credential;
+use nydus_registry::hosts::{Host, Hosts};
 use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::{Client, ClientOptions, Scheme, Traffic};
 use nydus_scheduler::port::Upstream;
 
+use super::hosts::Table;
 use super::link::Link;
 use super::unlisted::Unlisted;
 use crate::counters::{Metrics, NameLabel};
@@ -27,6 +31,12 @@ pub(crate) struct Links {
     /// Registries and sources, by their names in an origin.
     registries: BTreeMap<String, Arc<Link>>,
     unlisted: Option<Unlisted>,
+    /// The options of the registries that have no `url` of their own.
+    followers: BTreeMap<String, ClientOptions>,
+    /// Those of them that the node has hosts for. These links replace the ones in `registries`.
+    followed: Mutex<BTreeMap<String, Arc<Link>>>,
+    listen: SocketAddr,
+    pools: Pools,
     /// URL scheme by registry name.
     pub(super) schemes: BTreeMap<String, &'static str>,
     /// Request counts for mirrors and for registries.
@@ -62,13 +72,14 @@ impl Links {
                 traffic: traffic[0].clone(),
                 ..ClientOptions::default()
             };
-            let client = client(&name, &mirror.url, options)?;
+            let client = client(&name, &mirror.url, options)?.below(&mirror.url);
             mirrors.push(Link::new(name, client, mirror.trusted, false).into());
         }
         let mut registries = BTreeMap::new();
         let mut schemes = BTreeMap::new();
         let mut places = BTreeMap::new();
         let mut unlisted = None;
+        let mut followers = BTreeMap::new();
         for registry in &settings.registries {
             let name = registry.name.clone();
             let credential = match &registry.lend {
@@ -92,7 +103,13 @@ impl Links {
                 continue;
             }
             let Some(url) = &registry.url else { continue };
-            let link = Link::new(name.clone(), client(&name, url, options)?, true, registry.lend.is_some());
+            if settings.follows_hosts(registry) {
+                followers.insert(
+                    name.clone(),
+                    ClientOptions { reach: Reach::NotLinkLocal, pools: pools.clone(), ..options.clone() },
+                );
+            }
+            let link = Link::new(name.clone(), client(&name, url, options)?.below(url), true, registry.lend.is_some());
             schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
             places.extend(place.map(|place| (place, name.clone())));
@@ -118,7 +135,49 @@ impl Links {
             }
             registries.insert(Origin::upstream_of(&source.name), link.into());
         }
-        Ok(Self { id, mirrors, registries, unlisted, schemes, traffic, places, whole_blob: times.whole_blob })
+        Ok(Self {
+            id,
+            mirrors,
+            registries,
+            followers,
+            followed: Mutex::default(),
+            listen: settings.listen,
+            pools,
+            unlisted,
+            schemes,
+            traffic,
+            places,
+            whole_blob: times.whole_blob,
+        })
+    }
+
+    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with a certificate or header.
+    pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) {
+        let table = Table { hosts: Arc::new(hosts), listen: self.listen, pools: self.pools.clone() };
+        let mut followed = BTreeMap::new();
+        for (registry, options) in &self.followers {
+            let hosts = table.of(registry);
+            if hosts == [Host::default()] {
+                continue;
+            }
+            if hosts.iter().any(Host::has_secrets) {
+                lend(registry);
+                tracing::warn!(
+                    registry,
+                    "every caller of `listen` reads with the node's client certificate or headers (mirror.lend_hosts)"
+                );
+            }
+            match table.link(registry, &hosts, options) {
+                Ok(link) => {
+                    followed.insert(registry.clone(), Arc::new(link));
+                }
+                Err(error) => tracing::warn!(registry, %error, "its hosts are not followed; correct its hosts.toml"),
+            }
+        }
+        *lock(&self.followed) = followed;
+        if let Some(unlisted) = &self.unlisted {
+            unlisted.follow(table);
+        }
     }
 
     /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.
@@ -154,16 +213,22 @@ impl Links {
 
     /// Describes the recent failures of the configured upstreams.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        self.mirrors.iter().chain(self.registries.values()).filter_map(|link| link.problem())
+        let followed = lock(&self.followed).clone();
+        self.mirrors
+            .iter()
+            .chain(self.registries.values())
+            .cloned()
+            .chain(followed.into_values())
+            .filter_map(|link| link.problem())
     }
 
     pub(super) fn get(&self, via: Upstream, registry: &str) -> Result<Arc<Link>, UpstreamError> {
         let link = match via {
-            Upstream::Mirror(number) => self.mirrors.get(number),
-            Upstream::Registry => self.registries.get(registry),
+            Upstream::Mirror(number) => self.mirrors.get(number).cloned(),
+            Upstream::Registry => lock(&self.followed).get(registry).or(self.registries.get(registry)).cloned(),
         };
         match (link, &self.unlisted) {
-            (Some(link), _) => Ok(link.clone()),
+            (Some(link), _) => Ok(link),
             (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
             (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
         }

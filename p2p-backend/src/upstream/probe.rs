@@ -50,7 +50,7 @@ impl Probe<'_> {
             // Only its headers tell what a tag names.
             if !call.path.contains("/sha256:") {
                 let registry = self.upstreams.registry(Upstream::Registry, link);
-                let answer = registry.follow(&registry.request(&head).await?).await?;
+                let answer = registry.at_hosts(&head, |host, call| async move { host.read(&call).await }).await?;
                 return Ok(
                     (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
                 );
@@ -67,7 +67,7 @@ impl Probe<'_> {
         let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
         let answer = async {
             let registry = self.upstreams.registry(Upstream::Registry, link);
-            let answer = registry.follow(&registry.request(&get).await?).await?;
+            let answer = registry.at_hosts(&get, |host, call| async move { host.read(&call).await }).await?;
             let headers = answer.headers().clone();
             let mut body = link.client.http().body(answer);
             Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
@@ -114,7 +114,8 @@ impl Probe<'_> {
 
     /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
     async fn learn_size(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
-        let head = self.head(via, link, call).await;
+        let registry = self.upstreams.registry(via, link);
+        let head = registry.at_hosts(call, |host, call| async move { self.head(via, host.link, &call).await }).await;
         let head =
             head.map_err(|error| self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         let size = head.and_then(|consent| consent.size);
@@ -138,8 +139,13 @@ impl Probe<'_> {
         }
     }
 
-    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
     async fn consent(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
+        let registry = self.upstreams.registry(via, link);
+        registry.at_hosts(call, |host, call| async move { self.consent_of_host(via, host.link, &call).await }).await
+    }
+
+    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
+    async fn consent_of_host(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
         if let Some(consent) = self.head(via, link, call).await? {
             return Ok(consent);
         }

@@ -10,9 +10,10 @@ use nydus_scheduler::port::Upstream;
 
 use super::link::Link;
 use super::links::Links;
-use super::{Call, HOPS, REGISTRY, Remote};
+use super::{Call, HOPS, REGISTRY, Remote, hosts};
 use crate::origin::error::UpstreamError;
 
+#[derive(Clone, Copy)]
 pub(super) struct Registry<'l> {
     pub(super) links: &'l Links,
     pub(super) via: Upstream,
@@ -22,13 +23,7 @@ pub(super) struct Registry<'l> {
 impl Remote for Registry<'_> {
     fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
         async move {
-            let answer = match self.request(call).await {
-                Ok(request) if call.blob.is_some() && call.method == Method::GET => {
-                    self.link.client.fetch(&request).await
-                }
-                Ok(request) => self.follow(&request).await,
-                Err(error) => Err(error),
-            };
+            let answer = self.at_hosts(call, |host, call| async move { host.read(&call).await }).await;
             answer.map_err(|error| UpstreamError::of(&self.link.name, error))
         }
         .boxed()
@@ -40,11 +35,26 @@ impl Remote for Registry<'_> {
 }
 
 impl Registry<'_> {
-    pub(super) async fn follow(
-        &self,
+    /// Runs `ask` with each of its hosts until one succeeds.
+    pub(super) async fn at_hosts<'c, T, F: Future<Output = Result<T, RegistryError>>>(
+        self,
+        call: &Call<'c>,
+        ask: impl Fn(Self, Call<'c>) -> F,
+    ) -> Result<T, RegistryError> {
+        hosts::in_order(self.link, call, |link, call| ask(Self { link, ..self }, call)).await
+    }
 
-        request: &nydus_registry::registry::Call<'_>,
-    ) -> Result<reqwest::Response, RegistryError> {
+    /// Asks one host, and returns a successful response.
+    pub(super) async fn read(&self, call: &Call<'_>) -> Result<reqwest::Response, RegistryError> {
+        let request = self.request(call).await?;
+        if call.blob.is_some() && call.method == Method::GET {
+            self.link.client.fetch(&request).await
+        } else {
+            self.follow(&request).await
+        }
+    }
+
+    async fn follow(&self, request: &nydus_registry::registry::Call<'_>) -> Result<reqwest::Response, RegistryError> {
         let answer = self.link.client.call(request).await?;
         let answer = self.link.client.follow(request, answer).await?;
         if answer.status().is_success() {
@@ -80,11 +90,14 @@ impl Registry<'_> {
             None if self.link.lends || call.as_mirror => AuthIdentity::Ours,
             theirs => AuthIdentity::Caller(theirs.filter(|_| self.link.trusted).cloned()),
         };
-        if let Upstream::Mirror(_) = self.via {
+        if self.via != Upstream::Registry || self.link.may_be_mirror {
             let scheme = self.links.schemes.get(call.registry).copied().unwrap_or("https");
             let hops: Vec<&str> = call.hops.iter().map(String::as_str).chain([self.links.id.as_str()]).collect();
             for (name, value) in [(REGISTRY, format!("{scheme}://{}", call.registry)), (HOPS, hops.join(", "))] {
-                if let Ok(value) = value.parse() {
+                // A host is told the registry as containerd does it.
+                if let Ok(value) = value.parse()
+                    && (name == HOPS || !self.link.may_be_mirror)
+                {
                     request.own_headers.insert(name, value);
                 }
             }

@@ -3,9 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use nydus_host::sync::lock;
+use nydus_registry::hosts::Host;
 use nydus_registry::http::Pools;
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
 
+use super::hosts::Table;
 use super::link::Link;
 use crate::origin::error::UpstreamError;
 use crate::origin::may_be_public;
@@ -15,15 +18,31 @@ const MAX_LINKS: usize = 64;
 #[derive(Debug)]
 pub(super) struct Unlisted {
     options: ClientOptions,
-    /// The most recently used first. Never empty, which keeps the connections and the CAs that all share.
+    /// The most recently used first. A placeholder keeps the connections and the CAs that all share.
     links: Mutex<VecDeque<Arc<Link>>>,
+    table: Mutex<Option<Table>>,
 }
 
 impl Unlisted {
     pub(super) fn new(options: ClientOptions) -> Result<Self, RegistryError> {
         let options = ClientOptions { pools: Pools::public_only(), ..options };
         let placeholder = Link::new(String::new(), Client::new("unlisted.invalid", options.clone())?, false, false);
-        Ok(Self { options, links: Mutex::new([Arc::new(placeholder)].into()) })
+        Ok(Self { options, links: Mutex::new([Arc::new(placeholder)].into()), table: Mutex::default() })
+    }
+
+    pub(super) fn follow(&self, table: Table) {
+        *lock(&self.table) = Some(table);
+        lock(&self.links).retain(|link| !link.trusted);
+    }
+
+    fn open(&self, name: &str) -> Result<Link, RegistryError> {
+        let Some(table) = lock(&self.table).clone() else {
+            return Ok(Link::new(name.to_owned(), Client::new(name, self.options.clone())?, true, false));
+        };
+        let mut hosts = table.of(name);
+        // Nothing is lent to a registry that a caller chooses.
+        hosts.iter_mut().for_each(Host::strip);
+        table.link(name, &hosts, &self.options)
     }
 
     pub(super) fn link(&self, name: &str) -> Result<Arc<Link>, UpstreamError> {
@@ -32,10 +51,7 @@ impl Unlisted {
             links.iter().position(|link| link.name == name && link.trusted).and_then(|index| links.remove(index));
         let link = match known {
             Some(link) => link,
-            None if may_be_public(name) => {
-                let client = Client::new(name, self.options.clone()).map_err(|error| UpstreamError::of(name, error))?;
-                Arc::new(Link::new(name.to_owned(), client, true, false))
-            }
+            None if may_be_public(name) => Arc::new(self.open(name).map_err(|error| UpstreamError::of(name, error))?),
             None => return Err(UpstreamError::Unlisted { by: name.to_owned() }),
         };
         links.truncate(MAX_LINKS - 1);

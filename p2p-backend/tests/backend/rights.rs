@@ -1,5 +1,6 @@
 //! Each way to ask, against each kind of caller and origin: only the owner gets private bytes, and only where they are.
 
+mod lent;
 mod origins;
 mod scopes;
 mod upgrade;

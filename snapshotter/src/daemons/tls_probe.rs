@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use nydus_registry::BackendKind;
 use nydus_registry::config::Mirror;
+use nydus_registry::hosts::{self, Host};
 use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydusd::config::Template;
@@ -62,6 +63,9 @@ impl TlsProbe {
     pub fn ask(&self, image: &str) -> Option<(String, ProbeResult)> {
         let reference: Reference = image.parse().ok().filter(|_| self.enabled)?;
         let host = reference.host().to_owned();
+        if hosts::of_node().is_some_and(|hosts| hosts.of(&host) != [Host::default()]) {
+            return None;
+        }
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(result) = results.get(&host) {
             return Some((host, result.clone()));

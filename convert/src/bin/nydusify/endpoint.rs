@@ -77,7 +77,7 @@ impl Endpoint {
             timeouts: Timeouts { stall: Duration::from_secs(60), ..Timeouts::REGISTRY },
             proxy: Proxy::Environment,
             credential,
-            pools: POOLS.clone(),
+            pools: POOLS.with(crate::certificates::of(self.name.registry())),
             ..ClientOptions::default()
         };
         let client = Client::for_reference(&self.name, options)

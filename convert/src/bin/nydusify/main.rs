@@ -1,6 +1,7 @@
 //! `nydusify`: converts container images in registries to RAFS images.
 
 mod build;
+mod certificates;
 mod check;
 mod chunkdict;
 mod commit;
@@ -41,6 +42,9 @@ struct Cli {
     /// Timeout in seconds for the first byte of a blob; raise it for registries that proxy or scan blobs
     #[arg(long, env = "BLOB_TIMEOUT", default_value_t = 180, global = true, value_parser = clap::value_parser!(u64).range(1..=3600))]
     blob_timeout: u64,
+    /// Folder with CAs (*.crt) and client certificates (*.cert, *.key) for the registries; default /etc/docker/certs.d/HOST
+    #[arg(long, value_name = "DIR", global = true)]
+    cert_dir: Option<PathBuf>,
     /// Print version
     #[arg(short = 'v', short_alias = 'V', long, action = ArgAction::Version)]
     version: (),
@@ -138,6 +142,9 @@ fn from_environment(command: clap::Command) -> clap::Command {
 
 fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     drop(rustls::crypto::ring::default_provider().install_default());
+    if let Some(folder) = &cli.cert_dir {
+        certificates::set_folder(folder)?;
+    }
     endpoint::set_blob_timeout(Duration::from_secs(cli.blob_timeout));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     match cli.command {

@@ -15,6 +15,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 #[derive(Debug)]
 struct Authorities {
     own: RootCertStore,
+    skip_verify: bool,
     provider: Arc<CryptoProvider>,
     loaded: OnceLock<Result<Verifier, Error>>,
 }
@@ -52,10 +53,10 @@ pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
 }
 
 /// Returns a TLS client configuration that trusts the system's CAs and `own`.
-pub(super) fn config(own: RootCertStore) -> Result<ClientConfig, Error> {
+pub(super) fn config(own: RootCertStore, skip_verify: bool) -> Result<ClientConfig, Error> {
     let provider = CryptoProvider::get_default().cloned();
     let provider = provider.ok_or_else(|| Error::General("no TLS crypto provider is installed".to_owned()))?;
-    let authorities = Authorities { own, provider: Arc::clone(&provider), loaded: OnceLock::new() };
+    let authorities = Authorities { own, skip_verify, provider: Arc::clone(&provider), loaded: OnceLock::new() };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -101,12 +102,20 @@ impl ServerCertVerifier for Authorities {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.skip_verify {
+            return Ok(ServerCertVerified::assertion());
+        }
         let loaded = self.loaded()?;
         match loaded.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
             // Many guides for small registries create self-signed certificates with the CA flag.
             Err(Error::InvalidCertificate(CertificateError::Other(why)))
                 if why.to_string() == CA_AS_END_ENTITY && loaded.is_trusted_root(end_entity) =>
             {
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            // Go accepts a server's own certificate in place of its CA's.
+            Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) if loaded.is_trusted_root(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -120,6 +129,9 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.skip_verify {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         self.loaded()?.verifier.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -129,6 +141,9 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.skip_verify {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         self.loaded()?.verifier.verify_tls13_signature(message, certificate, signature)
     }
 

@@ -6,17 +6,18 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use nydus_host::input;
 
-use super::{Http, HttpError, HttpOptions, Inner};
+use super::{Certificates, Http, HttpError, HttpOptions, Inner};
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Pools {
     all: Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>,
     is_public_only: bool,
+    certificates: Arc<Certificates>,
 }
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
-type PoolKey = (HttpOptions, Vec<Vec<u8>>);
+type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>);
 
 impl fmt::Debug for Pools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -31,6 +32,13 @@ impl Pools {
         Self { is_public_only: true, ..Self::default() }
     }
 
+    /// Returns a handle whose pools also use these certificates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with(&self, certificates: Certificates) -> Self {
+        Self { certificates: Arc::new(certificates), ..self.clone() }
+    }
+
     /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no connection. Fails for an
     /// unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
@@ -40,13 +48,13 @@ impl Pools {
                 |error: std::io::Error| HttpError::Certificates { path: path.clone(), reason: error.to_string() };
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
-        let key = (options, contents);
+        let key = (options, contents, self.certificates.clone());
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
-        let (options, contents) = key.clone();
-        let http = Http::new(options, &contents, self.is_public_only, None)?;
+        let (options, contents, certificates) = key.clone();
+        let http = Http::new(options, &contents, &certificates, self.is_public_only, None)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

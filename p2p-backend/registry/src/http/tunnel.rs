@@ -60,7 +60,7 @@ impl Http {
         let stream: Box<dyn Stream> = match proxy.scheme() {
             "http" => Box::new(self.connect(proxy).await?),
             "https" => {
-                let mut tls = self.0.tls.clone();
+                let mut tls = self.0.proxy_tls.clone();
                 tls.alpn_protocols.clear();
                 let name = ServerName::try_from(host(proxy).to_owned())?;
                 Box::new(TlsConnector::from(Arc::new(tls)).connect(name, self.connect(proxy).await?).await?)

@@ -18,6 +18,7 @@ use reqwest::{Request, Response, Url};
 use ring::hmac;
 use tokio::time::Instant;
 
+use super::endpoint::TokenHosts;
 use super::head::retry_after;
 use super::{Refusal, RegistryError, Traffic, secret};
 use crate::credentials::Credential;
@@ -73,6 +74,7 @@ pub(super) struct Identity {
     /// The registry itself uses TLS, even if a mirror relays its challenges in plain text.
     tls_only: bool,
     state: Mutex<State>,
+    pub(super) hosts: TokenHosts,
 }
 
 #[derive(Default)]
@@ -87,7 +89,13 @@ struct State {
 
 impl Identity {
     pub(super) fn new(http: Http, credential: Credential, traffic: Arc<Traffic>, tls_only: bool) -> Self {
-        Self { http, traffic, tls_only, state: Mutex::new(State { credential, ..State::default() }) }
+        Self {
+            http,
+            traffic,
+            tls_only,
+            hosts: TokenHosts::default(),
+            state: Mutex::new(State { credential, ..State::default() }),
+        }
     }
 
     pub(super) fn replace(&self, credential: Credential) {
@@ -229,7 +237,8 @@ impl Identity {
         }
         *request.body_mut() = Some(form.into());
         self.traffic.count_request();
-        let response = Box::pin(self.http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
+        let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
+        let response = Box::pin(http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
         self.read(Method::POST, response).await
     }
 
@@ -254,7 +263,8 @@ impl Identity {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
         self.traffic.count_request();
-        let response = Box::pin(self.http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
+        let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
+        let response = Box::pin(http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
         self.read(Method::GET, response).await
     }
 

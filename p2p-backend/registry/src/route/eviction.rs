@@ -118,7 +118,10 @@ impl Sources {
         let asked = async {
             // A proxy only tunnels TLS.
             if source.kind == Kind::Origin || (source.kind == Kind::Proxy && source.client.uses_tls().await?) {
-                return source.client.revalidate_blob(&self.repository, digest).await.map(|()| true);
+                return source
+                    .ask(|client| async move { client.revalidate_blob(&self.repository, digest).await })
+                    .await
+                    .map(|()| true);
             }
             let answer = source.client.ask_mirror(&self.repository, digest, HeaderName::from_static(CONFIRM)).await?;
             Ok(answer.is_some())

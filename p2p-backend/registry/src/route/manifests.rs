@@ -9,23 +9,30 @@ impl Route {
     /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
     #[doc(hidden)]
     pub async fn manifest(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
-        self.first_answer(|client, repository| async move { client.manifest(&repository, target).await }).await
+        let is_tag = !target.contains(':');
+        self.first_answer(is_tag, |client, repository| async move { client.manifest(&repository, target).await }).await
     }
 
     /// Returns the manifests that refer to `digest`, likewise.
     #[doc(hidden)]
     pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.first_answer(|client, repository| async move { client.referrers(&repository, digest, None).await }).await
+        self.first_answer(true, |client, repository| async move { client.referrers(&repository, digest, None).await })
+            .await
     }
 
+    /// With `needs_trust`, no digest proves the answer.
     async fn first_answer<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
+        needs_trust: bool,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
         let Some(sources) = self.registry() else { return Ok(None) };
         let mut outcome = Ok(None);
         for source in sources.choose(Avoid::Nothing) {
-            outcome = ask(source.client.clone(), sources.repository.clone()).await.map(Some);
+            if needs_trust && source.host.as_ref().is_some_and(|host| !host.resolves) {
+                continue;
+            }
+            outcome = source.ask(|client| ask(client, sources.repository.clone())).await.map(Some);
             if outcome.is_ok() {
                 break;
             }

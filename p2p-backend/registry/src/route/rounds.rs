@@ -57,11 +57,16 @@ impl Route {
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
         let mut renewed = false;
-        'rounds: for round in 1_u32.. {
+        for round in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
             let chosen = sources.choose(request.avoid());
             let count = chosen.len();
+            // Those of the registry's hosts that may yet serve the blob, also if they are down now.
+            let mut undecided = sources.all().iter().filter(|source| source.last).count();
+            let mut refusals = Vec::new();
+            let mut garbled = 0;
+            let mut has_host_failed = false;
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
                 // A slow source must leave time for the next one.
@@ -93,19 +98,34 @@ impl Route {
                 tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
                 match source.classify(&error, urgency) {
                     RetryAction::Retry => {}
-                    RetryAction::RetryBriefly => malformed += 1,
+                    RetryAction::RetryBriefly => garbled += 1,
+                    RetryAction::Stop(failure) if !source.last => return Err(failure(error)),
                     RetryAction::Stop(failure) => {
-                        let failure = failure(error);
-                        let denied = matches!(failure, Failure::Denied(_));
-                        if denied && !renewed && sources.has_newer_credential(credentials, deadline).await {
-                            renewed = true;
-                            continue 'rounds;
+                        refusals.push(failure(error.clone()));
+                        undecided = undecided.saturating_sub(1);
+                        if undecided == 0 {
+                            break;
                         }
-                        return Err(failure);
                     }
                 }
-                last = Some(error);
+                // In a closed network the later hosts always fail, which explains nothing.
+                if !has_host_failed {
+                    last = Some(error);
+                }
+                has_host_failed |= source.last;
             }
+            let refusal = refusals.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
+            if matches!(refusal, Some(Failure::Denied(_)))
+                && !renewed
+                && sources.has_newer_credential(credentials, deadline).await
+            {
+                renewed = true;
+                continue;
+            }
+            if let Some(refusal) = refusal.filter(|_| undecided == 0) {
+                return Err(refusal);
+            }
+            malformed += u32::from(garbled > 0 && garbled >= undecided);
             sources.note_round(false);
             let enough = malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
             if enough && let Some(error) = last {

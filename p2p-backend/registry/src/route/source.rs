@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::health::{FailureCost, Health, Pause};
+use super::host::HostAccess;
 use super::priority::PREFETCH_STALL_TIMEOUT;
 use super::{Avoid, Priority, Urgency};
 use crate::error::Failure;
@@ -116,7 +117,7 @@ pub(super) struct Source {
     pub(super) name: Arc<str>,
     pub(super) client: Client,
     pub(super) ping: Option<Url>,
-    /// The last source: its refusal is final.
+    /// One of the last sources: a read ends when all of them have refused it.
     pub(super) last: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
@@ -126,6 +127,8 @@ pub(super) struct Source {
     /// Its last response declared that it reads ranges before the rest of their pieces.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
+    /// Set if it comes from the node's hosts.
+    pub(super) host: Option<HostAccess>,
 }
 
 /// State shared by the sources of a route.
@@ -151,21 +154,42 @@ impl Source {
         lock(&self.health).paused(Instant::now()).is_some()
     }
 
+    /// Sends a request with a credential that the source accepts, if there is one.
+    pub(super) async fn ask<T, F: Future<Output = Result<T, RegistryError>>>(
+        &self,
+        request: impl Fn(Client) -> F,
+    ) -> Result<T, RegistryError> {
+        match &self.host {
+            Some(host) => host.send(&self.client, request).await,
+            None => request(self.client.clone()).await,
+        }
+    }
+
     pub(super) async fn send(
         &self,
         repository: &str,
         blob: &BlobId,
         request: &SourceRequest<'_>,
     ) -> Result<SourceResponse, RegistryError> {
+        self.ask(|client| self.send_with(client, repository, blob, request)).await
+    }
+
+    async fn send_with(
+        &self,
+        client: Client,
+        repository: &str,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+    ) -> Result<SourceResponse, RegistryError> {
         let digest = format!("sha256:{blob}");
         match request {
-            SourceRequest::Size => self.client.blob_size(repository, &digest).await.map(SourceResponse::Size),
+            SourceRequest::Size => client.blob_size(repository, &digest).await.map(SourceResponse::Size),
             SourceRequest::Whole { urgency } => {
                 let mut blob_request = BlobRequest::default();
                 if self.is_mirror() {
                     blob_request.headers = hints(*urgency, Avoid::Nothing);
                 }
-                self.client.blob(repository, &digest, &blob_request).await.map(Box::new).map(SourceResponse::Whole)
+                client.blob(repository, &digest, &blob_request).await.map(Box::new).map(SourceResponse::Whole)
             }
             SourceRequest::Bytes { range, priority, avoid, progress } => {
                 let mut blob_request = BlobRequest::range(range.clone());
@@ -173,7 +197,7 @@ impl Source {
                 if self.is_mirror() {
                     blob_request.headers = hints(urgency, *avoid);
                 }
-                let mut stream = self.client.blob(repository, &digest, &blob_request).await?;
+                let mut stream = client.blob(repository, &digest, &blob_request).await?;
                 if self.is_mirror() && urgency == Urgency::Prefetch {
                     stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use nydus_host::text;
+use nydus_snapshotter::layout::Layout;
 
 use crate::kubelet::Kubelet;
 use crate::{Node, retire};
@@ -76,6 +77,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         anyhow::bail!("the other checks need the snapshotter's configuration");
     };
     let config = &settings.config;
+    nydus_registry::hosts::follow(Layout::new(&config.root).hosts());
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
     runtime::containerd(found, node, config).await;

@@ -4,6 +4,7 @@ mod api;
 mod files;
 mod hooks;
 mod host;
+mod hosts;
 mod installer;
 mod mirror;
 mod package;

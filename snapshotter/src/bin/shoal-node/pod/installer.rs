@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 
+use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, mirror, package, pulls};
 
@@ -31,6 +32,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
 
     let (started, mut taint, mut reported) = (Instant::now(), settings.taint.as_deref(), None);
     let (mut compared, mut drift) = (started, find_drift(&settings).await);
+    let mut courier = Courier::default();
     let mut has_adopted = settings.containerd.configure || settings.snapshotter.is_none();
     loop {
         if !has_adopted {
@@ -49,7 +51,11 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             outcome = api::lift_taint(node, key).await.inspect(|()| taint = None);
         }
         set_ready(outcome.is_ok() && taint.is_none())?;
-        let problem = outcome.and(provide(&settings).await).err().map(|error| text::report(&*error));
+        let problem = outcome
+            .and(provide(&settings).await)
+            .and(courier.deliver(&settings).await)
+            .err()
+            .map(|error| text::report(&*error));
         if problem != reported {
             say!("{}", problem.as_deref().unwrap_or("the node is in order again"));
             reported = problem;

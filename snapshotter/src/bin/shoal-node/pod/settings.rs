@@ -34,6 +34,9 @@ pub(super) struct Settings {
     /// It pulls from all others through the mirror too.
     #[serde(default)]
     pub(super) mirrors_all_pulls: bool,
+    /// The mirror gets the client certificates and headers of `hosts.toml`.
+    #[serde(default)]
+    pub(super) lends_hosts: bool,
     /// The key of the taint to lift.
     pub(super) taint: Option<String>,
 }

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use anyhow::{Context, Result};
 use nydus_host::input;
+use nydus_snapshotter::hosts::registry_of;
 use toml::{Table, Value};
 
 use super::{Selection, hosts_file};
@@ -34,7 +35,7 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     if selection.all {
         for folder in &folders {
             if operators.has(folder)? {
-                names.entry(host_of(folder)).or_default();
+                names.entry(registry_of(folder)).or_default();
             }
         }
         names.entry(DEFAULT.into()).or_default();
@@ -42,7 +43,7 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     let mut wanted = operators.originals.clone();
     for (name, server) in &names {
         let source = operators.folder_of(name)?;
-        let own = source.as_ref().filter(|source| source.starts_with(&directories[0]) && host_of(source) == *name);
+        let own = source.as_ref().filter(|source| source.starts_with(&directories[0]) && registry_of(source) == *name);
         let path = real(&own.cloned().unwrap_or_else(|| directories[0].join(name)).join(FILE));
         let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
         let text = source.as_deref().map(|source| operators.text(source)).transpose()?.flatten();
@@ -125,13 +126,6 @@ impl Operators<'_> {
         let path = real(&folder.join(FILE));
         self.originals.get(&path).map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
     }
-}
-
-/// Returns the name of a folder, with a port after a colon.
-fn host_of(folder: &Path) -> String {
-    let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    let with_port = name.strip_suffix('_').and_then(|name| name.rsplit_once('_'));
-    with_port.map_or(name.to_string(), |(host, port)| format!("{host}:{port}"))
 }
 
 /// Returns the keys that stand for the certificates in a folder.

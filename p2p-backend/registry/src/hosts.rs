@@ -1,0 +1,147 @@
+//! The hosts at which a node reaches each registry, as containerd is configured.
+//!
+//! The snapshotter reads containerd's files into one table, which has the contents of certificates and no paths. It writes the table
+//! to a file that its own routes and those of nydusd [`follow`], and hands it to the mirror.
+
+mod followed;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use url::Url;
+
+pub use followed::{FILE, follow, of_node};
+
+use crate::http::{Certificates, is_loopback};
+use crate::registry::host_of;
+
+/// The entry of every registry that has none of its own.
+pub const DEFAULT: &str = "_default";
+const DOCKER_HUB: &str = "docker.io";
+
+/// The hosts of all registries.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hosts {
+    /// By `host[:port]` in lower case.
+    pub registries: BTreeMap<String, Vec<Host>>,
+    /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`.
+    pub accounts: BTreeMap<String, String>,
+}
+
+/// One place that serves a registry's content.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Host {
+    /// What stands for `https://REGISTRY/v2`; none for the registry itself.
+    pub root: Option<String>,
+    /// It is asked for content by digest.
+    pub pulls: bool,
+    /// It is trusted to say what a tag names.
+    pub resolves: bool,
+    /// It is spoken to with TLS if it answers to that, and else without.
+    pub has_either_scheme: bool,
+    pub skip_verify: bool,
+    pub certificates: Certificates,
+    pub headers: Vec<(String, String)>,
+    /// Its client certificates and headers were taken out.
+    pub is_stripped: bool,
+}
+
+impl Default for Host {
+    fn default() -> Self {
+        Self {
+            root: None,
+            pulls: true,
+            resolves: true,
+            has_either_scheme: false,
+            skip_verify: false,
+            certificates: Certificates::default(),
+            headers: Vec::new(),
+            is_stripped: false,
+        }
+    }
+}
+
+impl Hosts {
+    /// Returns the hosts of a registry, in the order in which they are tried.
+    pub fn of(&self, registry: &str) -> Vec<Host> {
+        let entry = self.registries.get(&namespace(registry)).or(self.registries.get(DEFAULT));
+        let mut hosts = entry.cloned().unwrap_or_else(|| vec![Host::default()]);
+        // Many files name one server twice, as a `host` and as `server`. A second refusal could lock the account.
+        if let [earlier @ .., last] = &hosts[..]
+            && earlier.iter().any(|host| host.covers(last, registry))
+        {
+            hosts.pop();
+        }
+        // containerd needs no settings for a registry on this machine.
+        if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
+            for own in hosts.iter_mut().filter(|host| host.root.is_none()) {
+                own.has_either_scheme = true;
+                own.skip_verify = true;
+            }
+        }
+        hosts
+    }
+}
+
+impl Host {
+    pub fn url(&self) -> Option<Url> {
+        self.root.as_ref()?.parse().ok()
+    }
+
+    /// Whether it is another server than the registry, and so has to be told the registry's name.
+    pub fn is_foreign_to(&self, registry: &str) -> bool {
+        self.url().is_some_and(|url| {
+            let own = Url::parse(&format!("{}://{}", url.scheme(), host_of(registry)));
+            !own.is_ok_and(|own| own.origin() == url.origin())
+        })
+    }
+
+    /// Whether `later` can serve nothing that this one does not.
+    fn covers(&self, later: &Self, registry: &str) -> bool {
+        let root = later.root.clone().unwrap_or_else(|| format!("https://{}/v2", host_of(registry)));
+        let is_bare = *later == Self { root: later.root.clone(), ..Self::default() };
+        let is_local = later.root.is_none() && root.parse().is_ok_and(|url| is_loopback(&url));
+        self == later || (is_bare && !is_local && self.pulls && self.resolves && self.root == Some(root))
+    }
+
+    /// Whether its requests show something that may open private content.
+    pub fn has_secrets(&self) -> bool {
+        !self.headers.is_empty() || !self.certificates.clients.is_empty()
+    }
+
+    /// Takes that out.
+    pub fn strip(&mut self) {
+        self.is_stripped |= self.has_secrets();
+        // A header may select the tenant or the registry, and with it what a tag names.
+        self.resolves &= self.headers.is_empty();
+        self.headers.clear();
+        self.certificates.clients.clear();
+    }
+}
+
+impl fmt::Debug for Hosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(&self.registries).finish()
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+/// Returns a registry's name as in the names of images.
+pub(crate) fn namespace(registry: &str) -> String {
+    if host_of(registry) == host_of(DOCKER_HUB) { DOCKER_HUB.to_owned() } else { registry.to_ascii_lowercase() }
+}
+
+/// Whether `host[:port]` is that of `url`; all names of the loopback address count as one.
+pub fn is_same_host(url: &Url, host: &str) -> bool {
+    Url::parse(&format!("{}://{host}", url.scheme())).is_ok_and(|other| {
+        other.port() == url.port() && (other.host() == url.host() || (is_loopback(&other) && is_loopback(url)))
+    })
+}

@@ -1,0 +1,51 @@
+//! The table of hosts that all routes of this process use. Like the proxy variables, it belongs to the process's surroundings.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use nydus_host::input;
+use nydus_host::sync::lock;
+
+use super::Hosts;
+
+/// The table's name, beside the snapshotter's socket for nydusd and in the mirror's `data_dir`.
+pub const FILE: &str = "hosts.json";
+
+static FOLLOWED: Mutex<Option<Followed>> = Mutex::new(None);
+
+struct Followed {
+    path: PathBuf,
+    /// Inode and time of change of the file that was read last.
+    stamp: (u64, i64, i64),
+    hosts: Option<Arc<Hosts>>,
+}
+
+/// Has the routes of this process use the table at `path`, once that exists.
+pub fn follow(path: PathBuf) {
+    *lock(&FOLLOWED) = Some(Followed { path, stamp: (0, 0, 0), hosts: None });
+}
+
+/// Returns the current table, for one `stat` while it is unchanged. The last one stays if the file is deleted or damaged.
+pub fn of_node() -> Option<Arc<Hosts>> {
+    let mut followed = lock(&FOLLOWED);
+    let followed = followed.as_mut()?;
+    if let Ok(found) = followed.path.metadata() {
+        let stamp = (found.ino(), found.ctime(), found.ctime_nsec());
+        if std::mem::replace(&mut followed.stamp, stamp) != stamp {
+            match read(&followed.path) {
+                Ok(hosts) => followed.hosts = Some(Arc::new(hosts)),
+                Err(error) => tracing::warn!(
+                    path = %followed.path.display(),
+                    %error,
+                    "cannot read the hosts of registries; restart the snapshotter, which writes them"
+                ),
+            }
+        }
+    }
+    followed.hosts.clone()
+}
+
+fn read(path: &Path) -> std::io::Result<Hosts> {
+    Ok(serde_json::from_slice(&input::read(path, input::MAX_STATE)?)?)
+}

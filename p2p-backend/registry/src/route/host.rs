@@ -1,0 +1,128 @@
+//! Finds the credential that one of a registry's hosts accepts.
+//!
+//! containerd's clients differ. CRI shows each host the image's credential, or else the account that it has for that host. nerdctl
+//! shows each host its own login. A lazy read does not know which client has pulled, so it tries all, and another server than the
+//! registry sees the image's credential last.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nydus_host::sync::lock;
+use tokio::time::Instant;
+
+use crate::credentials::Credential;
+use crate::hosts::{Host, Hosts};
+use crate::registry::{Client, RegistryError};
+
+/// A host that has refused all credentials is not shown them again for this long, which could lock the accounts.
+const SEARCH_PAUSE: Duration = Duration::from_secs(10);
+
+/// The credentials for one host.
+pub(super) struct HostAccess {
+    pub(super) resolves: bool,
+    is_foreign: bool,
+    /// From containerd's configuration.
+    configured: Option<Credential>,
+    image: Mutex<Credential>,
+    /// Held while credentials are tried.
+    search: tokio::sync::Mutex<()>,
+    /// Counts the searches that have found one.
+    found: AtomicU64,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl HostAccess {
+    pub(super) fn new(table: &Hosts, registry: &str, host: &Host, client: &Client, image: &Credential) -> Self {
+        let is_foreign = host.is_foreign_to(registry);
+        if is_foreign {
+            client.set_credential(Credential::Anonymous);
+        }
+        let configured = table.accounts.get(client.host()).and_then(|auth| {
+            let report = |error: &_| tracing::warn!(host = client.host(), %error, "containerd's account is invalid");
+            Credential::from_auth(auth).inspect_err(report).ok()
+        });
+        Self {
+            resolves: host.resolves,
+            is_foreign,
+            configured,
+            image: Mutex::new(image.clone()),
+            search: tokio::sync::Mutex::default(),
+            found: AtomicU64::new(0),
+            failed_at: Mutex::default(),
+        }
+    }
+
+    /// Takes the image's new credential.
+    pub(super) fn offer(&self, client: &Client, credential: &Credential) {
+        *lock(&self.image) = credential.clone();
+        *lock(&self.failed_at) = None;
+        if !self.is_foreign {
+            client.set_credential(credential.clone());
+        }
+    }
+
+    /// Sends `request` with `client`, and after a denial with each other credential. The client keeps the one that is accepted.
+    pub(super) async fn send<T, F: Future<Output = Result<T, RegistryError>>>(
+        &self,
+        client: &Client,
+        request: impl Fn(Client) -> F,
+    ) -> Result<T, RegistryError> {
+        let found = self.found.load(Ordering::Acquire);
+        let denial = match request(client.clone()).await {
+            Err(error) if self.is_denial(client, &error) => error,
+            outcome => return outcome,
+        };
+        let search = self.search.lock().await;
+        if self.found.load(Ordering::Acquire) != found {
+            drop(search);
+            return request(client.clone()).await;
+        }
+        if lock(&self.failed_at).is_some_and(|at| at.elapsed() < SEARCH_PAUSE) {
+            return Err(denial);
+        }
+        let image = lock(&self.image).clone();
+        let mut others: Vec<_> = self.login(client).await.into_iter().chain(self.configured.clone()).collect();
+        // A token is good only where it was issued.
+        others.extend(Some(image.clone()).filter(|image| !matches!(image, Credential::Bearer(_))));
+        others.retain(|other| *other != Credential::Anonymous && !client.uses(other));
+        others.dedup();
+        for other in others {
+            match request(client.as_user(other.clone())?).await {
+                Ok(answer) => {
+                    client.set_credential(other);
+                    self.found.fetch_add(1, Ordering::Release);
+                    return Ok(answer);
+                }
+                Err(error) if is_denial(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        *lock(&self.failed_at) = (*lock(&self.image) == image).then(Instant::now);
+        Err(denial)
+    }
+
+    /// Some hosts hide private content from an anonymous token. One that has not challenged gets no credential in any case.
+    fn is_denial(&self, client: &Client, error: &RegistryError) -> bool {
+        let is_hidden = error.status() == Some(http::StatusCode::NOT_FOUND) && client.was_challenged();
+        (self.is_foreign || self.configured.is_some())
+            && (is_denial(error) || (is_hidden && client.uses(&Credential::Anonymous)))
+    }
+
+    /// Returns another server's entry in Docker's configuration. The snapshotter looks up that of the registry.
+    async fn login(&self, client: &Client) -> Option<Credential> {
+        let host = self.is_foreign.then(|| client.host().to_owned())?;
+        let lookup = tokio::task::spawn_blocking(move || {
+            let report =
+                |error: &_| tracing::warn!(host, %error, "cannot read credentials from Docker's configuration");
+            Credential::from_docker_config(&host).inspect_err(report).ok()
+        });
+        lookup.await.ok().flatten()
+    }
+}
+
+fn is_denial(error: &RegistryError) -> bool {
+    let status = error.status().map(|status| status.as_u16());
+    !error.is_transient()
+        && matches!((error, status), (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)))
+}

@@ -1,0 +1,232 @@
+//! Opens the sources of a repository from its backend section and the node's hosts of its registry.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use http::HeaderValue;
+
+use super::RouteOptions;
+use super::health::Health;
+use super::host::HostAccess;
+use super::source::{Common, Kind, Source};
+use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
+use crate::credentials::Credential;
+use crate::hosts::{Host, Hosts, is_same_host};
+use crate::http::{Proxy, authority};
+use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers};
+use crate::store::Objects;
+
+/// The registry is probed as often as mirrors are by default.
+const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
+/// Consecutive failures after which the registry is marked down.
+const ORIGIN_FAILURE_LIMIT: u32 = 3;
+/// Probes of the registry pause after this long without reads.
+const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
+
+/// What stays the same while the hosts change.
+pub(super) struct Setup {
+    pub(super) config: Registry,
+    pub(super) objects: Option<Objects>,
+    pub(super) route: RouteOptions,
+    pub(super) common: Arc<Common>,
+}
+
+/// The sources for one state of the hosts.
+pub(super) struct Lineup {
+    /// In the order in which they are tried; the registry's hosts are last, if they are used at all.
+    pub(super) all: Vec<Arc<Source>>,
+    /// Holds the credential and the tokens of mirrors and proxy.
+    pub(super) origin: Client,
+}
+
+impl Setup {
+    /// The error names the key that is wrong.
+    pub(super) fn open(&self, table: Option<&Hosts>, credential: &Credential) -> Result<Lineup, String> {
+        let Self { config, route, common, .. } = self;
+        // An image that a mirror itself makes has no other source.
+        let maker = self.mirror_at(&config.host);
+        let scheme = match config.scheme.as_str() {
+            "http" => Scheme::Http,
+            _ if maker.is_some_and(|mirror| mirror.url().is_ok_and(|url| url.scheme() == "http")) => Scheme::Http,
+            // For compatibility, `skip_verify` also allows a registry without TLS, but never with a credential.
+            _ if config.skip_verify => Scheme::Auto,
+            _ => Scheme::Https,
+        };
+        let options = ClientOptions {
+            scheme,
+            tls: config.tls(),
+            timeouts: config.lowered(route.registry_limits),
+            credential: credential.clone(),
+            blob_url_scheme: Some(config.blob_url_scheme.clone()),
+            blob_redirected_host: Some(config.blob_redirected_host.clone()),
+            pools: route.pools.clone(),
+            ..ClientOptions::default()
+        };
+        let Lineup { all: hosts, origin } = match (&self.objects, table.filter(|_| maker.is_none())) {
+            (Some(objects), _) => {
+                self.alone(Client::of_store(objects.clone(), options.clone()).map_err(|error| error.to_string())?)
+            }
+            (None, None) => {
+                self.alone(Client::new(&config.host, options.clone()).map_err(|error| format!("`host`: {error}"))?)
+            }
+            (None, Some(table)) => self.open_hosts(table, &options).map_err(|error| format!("`host`: {error}"))?,
+        };
+
+        let mut all = Vec::new();
+        let timeouts = config.lowered(route.mirror_limits);
+        for (index, mirror) in config.mirrors.iter().enumerate() {
+            if maker.is_some_and(|maker| maker != mirror) {
+                continue;
+            }
+            let options =
+                ClientOptions { timeouts, tls: config.tls(), pools: route.pools.clone(), ..ClientOptions::default() };
+            let source = open_mirror(mirror, config, &origin, options, common);
+            let source = source.map_err(|error| format!("`mirrors[{index}]`: {error}"))?;
+            all.push(Arc::new(Source { last: maker.is_some() || hosts.is_empty(), ..source }));
+        }
+        if !config.proxy.url.is_empty() {
+            let source = open_proxy(config, &origin, ClientOptions { timeouts, ..options }, common);
+            all.push(Arc::new(source.map_err(|error| format!("`proxy`: {error}"))?));
+        }
+        if maker.is_none() && (config.proxy.url.is_empty() || config.proxy.fallback) {
+            all.extend(hosts);
+        }
+        Ok(Lineup { all, origin })
+    }
+
+    fn mirror_at(&self, host: &str) -> Option<&Mirror> {
+        self.config.mirrors.iter().find(|mirror| mirror.url().is_ok_and(|url| is_same_host(&url, host)))
+    }
+
+    fn alone(&self, origin: Client) -> Lineup {
+        Lineup { all: vec![self.origin(origin.clone(), None)], origin }
+    }
+
+    fn open_hosts(&self, table: &Hosts, options: &ClientOptions) -> Result<Lineup, RegistryError> {
+        let registry = &self.config.host;
+        let is_mirror = |host: &Host| host.url().is_some_and(|url| self.mirror_at(&authority(&url)).is_some());
+        let mut hosts = table.of(registry);
+        hosts.retain(|host| host.pulls && !is_mirror(host));
+        if hosts.is_empty() && self.config.mirrors.is_empty() {
+            // containerd cannot pull then, but the images that it has pulled are still read.
+            hosts.push(Host::default());
+        }
+
+        let mut all = Vec::new();
+        for host in &hosts {
+            let client = Client::for_host(registry, host, options.clone())?;
+            let access = HostAccess::new(table, registry, host, &client, &options.credential);
+            all.push(self.origin(client, Some(access)));
+        }
+        let origin = match &hosts[..] {
+            [own] if !own.is_foreign_to(registry) => all[0].client.clone(),
+            // A mirror relays the challenge of any host.
+            _ => {
+                let mut any = Host::default();
+                any.certificates.authorities =
+                    hosts.iter().flat_map(|host| host.certificates.authorities.clone()).collect();
+                let origin = Client::for_host(registry, &any, options.clone())?;
+                all.iter().for_each(|source| origin.ask_for_tokens_like(&source.client));
+                origin
+            }
+        };
+        Ok(Lineup { all, origin })
+    }
+
+    fn origin(&self, client: Client, host: Option<HostAccess>) -> Arc<Source> {
+        Arc::new(Source {
+            kind: Kind::Origin,
+            name: client.host().into(),
+            client,
+            ping: None,
+            last: true,
+            pause: ORIGIN_PAUSE,
+            health: Mutex::new(Health::new(ORIGIN_FAILURE_LIMIT, ORIGIN_INTERVAL)),
+            probing: Mutex::new(false),
+            logged_refusal: AtomicBool::new(false),
+            exact_ranges: AtomicBool::new(false),
+            common: Arc::clone(&self.common),
+            host,
+        })
+    }
+}
+
+fn open_mirror(
+    mirror: &Mirror,
+    config: &Registry,
+    origin: &Client,
+    mut options: ClientOptions,
+    common: &Arc<Common>,
+) -> Result<Source, String> {
+    let url = mirror.url().map_err(|error| format!("`host`: {error}"))?;
+    options.scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
+    options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
+    if !options.headers.contains_key("x-dragonfly-registry") && origin.objects().is_none() {
+        let scheme = if config.scheme == "http" { "http" } else { "https" };
+        let registry =
+            HeaderValue::try_from(format!("{scheme}://{}", origin.host())).map_err(|error| error.to_string())?;
+        options.headers.insert("x-dragonfly-registry", registry);
+    }
+    let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
+    let authority = authority(&url);
+    let client = match origin.objects() {
+        Some(objects) => Client::of_store(objects.through(url.clone()), options),
+        None => origin.mirror(&authority, options).map(|client| client.below(&url)).inspect(Client::enable_mark),
+    };
+    let client = client.map_err(|error| error.to_string())?;
+    Ok(Source {
+        kind: Kind::Mirror,
+        name: format!("{}://{authority}", url.scheme()).into(),
+        client,
+        ping: Some(ping),
+        last: false,
+        pause: Duration::from_secs(mirror.health_check_pause_elapsed),
+        health: Mutex::new(Health::new(mirror.failure_limit, Duration::from_secs(mirror.health_check_interval))),
+        probing: Mutex::new(false),
+        logged_refusal: AtomicBool::new(false),
+        exact_ranges: AtomicBool::new(false),
+        common: Arc::clone(common),
+        host: None,
+    })
+}
+
+fn open_proxy(
+    config: &Registry,
+    origin: &Client,
+    options: ClientOptions,
+    common: &Arc<Common>,
+) -> Result<Source, String> {
+    let ProxyConfig { url, ping_url, fallback, check_interval, check_pause_elapsed, use_http, .. } = &config.proxy;
+    let parsed = parse_url(url).map_err(|error| format!("`url`: {error}"))?;
+    let ping = match ping_url.as_str() {
+        "" => None,
+        text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
+    };
+    let scheme = if *use_http { Scheme::Http } else { options.scheme };
+    let options = ClientOptions { proxy: Proxy::Url(parsed.to_string()), scheme, ..options };
+    let client = match origin.objects().cloned() {
+        Some(mut objects) => {
+            if *use_http {
+                objects.root.set_scheme("http").map_err(|()| "`use_http` cannot be applied".to_owned())?;
+            }
+            Client::of_store(objects, options)
+        }
+        None => origin.mirror(origin.host(), options),
+    };
+    let client = client.map_err(|error| error.to_string())?;
+    Ok(Source {
+        kind: Kind::Proxy,
+        name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),
+        client,
+        ping,
+        last: !fallback,
+        pause: Duration::from_secs(*check_pause_elapsed),
+        health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
+        probing: Mutex::new(false),
+        logged_refusal: AtomicBool::new(false),
+        exact_ranges: AtomicBool::new(false),
+        common: Arc::clone(common),
+        host: None,
+    })
+}

@@ -1,0 +1,62 @@
+//! Takes the node's hosts of registries from a program that may read containerd's files, and keeps them for the next start.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
+use nydus_rafs::Algorithm;
+use nydus_registry::hosts::{FILE, Hosts};
+
+use crate::services::Services;
+use crate::transfer::Driver;
+use crate::upstream::Upstreams;
+
+#[derive(Debug)]
+pub(super) struct HostsFile {
+    path: PathBuf,
+    driver: Arc<Driver>,
+    upstreams: Arc<Upstreams>,
+    /// Of the table in force.
+    sha256: Mutex<String>,
+}
+
+impl HostsFile {
+    /// Puts the saved table into force. Blocks.
+    pub(super) fn open(services: &Services, data_dir: &Path) -> Arc<Self> {
+        let file = Self {
+            path: data_dir.join(FILE),
+            driver: services.driver.clone(),
+            upstreams: services.upstreams.clone(),
+            sha256: Mutex::default(),
+        };
+        if let Err(error) = input::read(&file.path, input::MAX_STATE).and_then(|saved| file.apply(&saved))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %file.path.display(), %error, "waiting for the snapshotter to hand over the hosts of registries");
+        }
+        Arc::new(file)
+    }
+
+    pub(super) fn sha256(&self) -> String {
+        lock(&self.sha256).clone()
+    }
+
+    /// Fails for a malformed table. Blocks.
+    pub(super) fn replace(&self, table: &[u8]) -> io::Result<()> {
+        self.apply(table)?;
+        if let Err(error) = private::write(&self.path, table) {
+            tracing::warn!(path = %self.path.display(), %error, "the hosts of registries are in force, but not saved");
+        }
+        Ok(())
+    }
+
+    fn apply(&self, table: &[u8]) -> io::Result<()> {
+        let hosts: Hosts = serde_json::from_slice(table)?;
+        let mut sha256 = lock(&self.sha256);
+        self.upstreams.links().follow(hosts, |registry| self.driver.lend(registry));
+        *sha256 = Algorithm::Sha256.digest(table).to_string();
+        Ok(())
+    }
+}

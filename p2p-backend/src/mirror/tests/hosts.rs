@@ -1,0 +1,85 @@
+//! The mirror reads at the hosts that it is handed.
+
+use nydus_control::client::Client;
+use serde_json::{Value, json};
+
+use super::*;
+
+const NAME: &str = "closed.invalid";
+
+fn host(registry: &MockRegistry) -> Value {
+    json!({"root": format!("{}/v2", registry.url())})
+}
+
+async fn start(dir: &Path, entry: &str) -> Node {
+    Node::with(config(dir, &[], &format!("[[registry]]\nname = {NAME:?}\n{entry}")), NAME.into()).await
+}
+
+async fn hand_over(dir: &Path, hosts: &[Value]) {
+    let table = json!({"registries": {"_default": hosts}}).to_string();
+    Client::mirror(dir).call(Method::PUT, "/hosts", table.into()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_reaches_only_the_host_that_has_challenged() {
+    let dir = tempfile::tempdir().unwrap();
+    let [empty, mut private, last] = [(); 3].map(|()| MockRegistry::start());
+    private.only("a", "Bearer theirs");
+    private.issue_token("anonymous", None);
+    let path = private.blob("a", b"private");
+    let node = start(dir.path(), "").await;
+    hand_over(dir.path(), &[&empty, &private, &last].map(host)).await;
+
+    let (status, headers, _) = send(node.get(&path)).await;
+    assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*private.challenge("a")));
+    assert_eq!(send(node.get(&path).bearer_auth("theirs")).await.2, b"private");
+    assert_eq!(last.requests(), []);
+    assert_eq!(send(node.get(&path).bearer_auth("wrong")).await.0, 401);
+    private.stop();
+    assert_eq!(send(node.get(&last.blob("a", b"public")).bearer_auth("theirs")).await.2, b"public");
+    for request in [empty.requests(), last.requests()].concat() {
+        assert!(
+            request.header("authorization").is_empty() && request.target.ends_with("?ns=closed.invalid"),
+            "{request:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn own_address_makes_no_loop_and_default_admits_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = MockRegistry::start();
+    let path = site.blob("a", b"content");
+    let mut node = start(dir.path(), "").await;
+    // It listens on port 0, so only the hops tell it that this is its own address.
+    hand_over(dir.path(), &[json!({"root": format!("http://{}/v2", node.at)}), host(&site)]).await;
+    assert_eq!(node.whole(&path).await, b"content");
+    node.registry = "other.invalid".into();
+    site.take_requests();
+    assert_eq!(send(node.get(&path)).await.0, 502);
+    assert_eq!(site.requests(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn url_with_a_path_wins_over_hosts() {
+    let dir = tempfile::tempdir().unwrap();
+    let [named, site] = [(); 2].map(|()| MockRegistry::start());
+    named.blob("project/a", b"content");
+    let node = start(dir.path(), &format!("url = '{}/v2/project'", named.url())).await;
+    hand_over(dir.path(), &[host(&site)]).await;
+    assert_eq!(node.whole(&site.blob("a", b"content")).await, b"content");
+    assert_eq!(site.requests(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_host_is_asked_last() {
+    let dir = tempfile::tempdir().unwrap();
+    let [silent, site] = [(); 2].map(|()| MockRegistry::start());
+    silent.set(Mode::Silent);
+    let node = start(dir.path(), "[timeouts]\nfirst_byte_registry = '3s'\nheaders = '100s'").await;
+    hand_over(dir.path(), &[&silent, &site].map(host)).await;
+    for content in [b"one", b"two"] {
+        assert_eq!(node.part(&site.blob("a", content), "bytes=1-2").await.2, content[1..]);
+    }
+    assert_eq!(silent.requests().len(), 1);
+}

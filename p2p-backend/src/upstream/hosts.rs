@@ -1,0 +1,197 @@
+//! Reads a registry at the hosts that the node has for it, in their order.
+//!
+//! A caller has one `Authorization`, for the challenge that it got. So a host before the last is asked anonymously, with a token of
+//! the mirror's own if need be. The first host that refuses this is the caller's: its challenge is relayed, and no other host sees
+//! the answer to it.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use nydus_host::sync::lock;
+use nydus_registry::Credential;
+use nydus_registry::hosts::{Host, Hosts, is_same_host};
+use nydus_registry::http::{HttpError, Pools, Reach};
+use nydus_registry::registry::{Client, ClientOptions, RegistryError};
+
+use super::Call;
+use super::link::Link;
+
+/// A request that fails, or is given up, after this long has met a host that does not answer.
+const SILENCE: Duration = Duration::from_secs(2);
+/// Such a host is asked after the others for this long.
+const SILENT_FOR: Duration = Duration::from_secs(60);
+/// After a refusal, a repository is not asked for anonymously for this long.
+const PRIVATE_FOR: Duration = Duration::from_secs(300);
+/// Beyond this many such repositories, all are forgotten.
+const MAX_PRIVATE: usize = 4096;
+
+/// The node's hosts, as this mirror may use them.
+#[derive(Debug, Clone)]
+pub(super) struct Table {
+    pub(super) hosts: Arc<Hosts>,
+    pub(super) listen: SocketAddr,
+    pub(super) pools: Pools,
+}
+
+impl Table {
+    /// Returns the hosts of a registry, without this mirror itself.
+    pub(super) fn of(&self, registry: &str) -> Vec<Host> {
+        let own = if self.listen.ip().is_unspecified() {
+            format!("localhost:{}", self.listen.port())
+        } else {
+            self.listen.to_string()
+        };
+        let mut hosts = self.hosts.of(registry);
+        hosts.retain(|host| !host.url().is_some_and(|url| is_same_host(&url, &own)));
+        if hosts.is_empty() { vec![Host::default()] } else { hosts }
+    }
+
+    /// Returns the link of a registry with these hosts. `options` are those of the registry itself.
+    pub(super) fn link(&self, registry: &str, hosts: &[Host], options: &ClientOptions) -> Result<Link, RegistryError> {
+        let lends = options.credential != Credential::Anonymous || hosts.iter().any(Host::has_secrets);
+        let mut links = Vec::new();
+        for host in hosts {
+            let mut options = options.clone();
+            if host.root.is_some() {
+                // The operator has named it, and no caller.
+                options.pools = self.pools.clone();
+                options.reach = Reach::NotLinkLocal;
+            }
+            let is_foreign = host.is_foreign_to(registry);
+            if is_foreign {
+                options.credential = Credential::Anonymous;
+                options.tls.skip_verify = false;
+            }
+            let has_account = options.credential != Credential::Anonymous;
+            let client = Client::for_host(registry, host, options)?;
+            let mut link = Link::new(client.host().to_owned(), client, true, has_account);
+            link.may_be_mirror = is_foreign;
+            links.push(HostLink {
+                link,
+                host: host.clone(),
+                silent_since: Mutex::default(),
+                private: Mutex::default(),
+            });
+            // containerd goes no further if this host serves it. Only the mirror may be refused, and its callers then read for themselves.
+            if host.is_stripped {
+                break;
+            }
+        }
+        let last = links.last().expect("a registry has a host").link.client.clone();
+        let mut link = Link::new(registry.to_owned(), last, true, lends);
+        link.hosts = links;
+        Ok(link)
+    }
+}
+
+/// One host of a registry.
+#[derive(Debug)]
+pub(super) struct HostLink {
+    link: Link,
+    host: Host,
+    silent_since: Mutex<Option<Instant>>,
+    /// When each repository was refused to an anonymous request.
+    private: Mutex<HashMap<String, Instant>>,
+}
+
+impl HostLink {
+    fn serves(&self, call: &Call<'_>) -> bool {
+        if call.path.contains("/sha256:") || call.repo.is_empty() { self.host.pulls } else { self.host.resolves }
+    }
+
+    fn is_private(&self, repo: &str) -> bool {
+        lock(&self.private).get(repo).is_some_and(|refused| refused.elapsed() < PRIVATE_FOR)
+    }
+
+    fn note_private(&self, repo: &str) {
+        let mut private = lock(&self.private);
+        if private.len() >= MAX_PRIVATE {
+            private.clear();
+        }
+        private.insert(repo.to_owned(), Instant::now());
+    }
+
+    async fn timed<T>(&self, request: impl Future<Output = Result<T, RegistryError>>) -> Result<T, RegistryError> {
+        let mut wait = Wait { host: self, began: Instant::now(), is_answered: false };
+        let outcome = request.await;
+        wait.is_answered = !matches!(outcome, Err(RegistryError::Http(_)));
+        outcome
+    }
+}
+
+/// Notes a silent host also if the caller leaves before the request times out.
+struct Wait<'h> {
+    host: &'h HostLink,
+    began: Instant,
+    is_answered: bool,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        if self.is_answered {
+            *lock(&self.host.silent_since) = None;
+        } else if self.began.elapsed() >= SILENCE {
+            *lock(&self.host.silent_since) = Some(Instant::now());
+        }
+    }
+}
+
+/// Runs `ask` with each host of `link` until one succeeds, or with `link` itself if it has none.
+pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryError>>>(
+    link: &'l Link,
+    call: &Call<'c>,
+    ask: impl Fn(&'l Link, Call<'c>) -> F,
+) -> Result<T, RegistryError> {
+    if link.hosts.is_empty() {
+        return ask(link, call.clone()).await;
+    }
+    let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
+    hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
+    let is_callers = |host: &HostLink| std::ptr::eq(&raw const host.link, of_callers(link, call.repo));
+
+    let mut errors = Vec::new();
+    for host in hosts {
+        if !is_callers(host) {
+            let anonymous = Call { authorization: None, as_mirror: true, ..call.clone() };
+            let error = match host.timed(Box::pin(ask(&host.link, anonymous))).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if is_denial(&error) && (is_challenge(&error) || host.link.client.was_challenged()) {
+                host.note_private(call.repo);
+            }
+            if !is_callers(host) {
+                tracing::debug!(host = host.link.name, %error, "asking the next host");
+                errors.extend(Some(error).filter(|error| !is_challenge(error)));
+                continue;
+            }
+        }
+        match host.timed(Box::pin(ask(&host.link, call.clone()))).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) if is_challenge(&error) && call.authorization.is_none() && !call.as_mirror => return Err(error),
+            Err(error) => errors.insert(0, error),
+        }
+    }
+    // A denial must not pass for an outage, in which old grants count. Content is missing only if every host says so.
+    let error = errors.into_iter().min_by_key(|error| (!is_denial(error), !error.is_transient()));
+    Err(error.unwrap_or_else(|| {
+        let why =
+            "hosts.toml has no host for this request that the mirror may use; see `capabilities` and mirror.lend_hosts";
+        HttpError::Client(why.to_owned()).into()
+    }))
+}
+
+/// Returns the host that gets the `Authorization` of a repository's callers.
+pub(super) fn of_callers<'l>(link: &'l Link, repo: &str) -> &'l Link {
+    link.hosts.iter().find(|host| host.is_private(repo)).or(link.hosts.last()).map_or(link, |host| &host.link)
+}
+
+fn is_challenge(error: &RegistryError) -> bool {
+    error.status() == Some(http::StatusCode::UNAUTHORIZED)
+}
+
+fn is_denial(error: &RegistryError) -> bool {
+    is_challenge(error) || error.status() == Some(http::StatusCode::FORBIDDEN)
+}

@@ -1,0 +1,187 @@
+//! Finds where containerd reaches each registry, and keeps nydusd and the mirror told; see [`nydus_registry::hosts`].
+
+mod cri;
+mod section;
+mod survey;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::Method;
+use nydus_control::client::{Client, Error};
+use nydus_host::sync::lock;
+use nydus_host::{input, text};
+use nydus_rafs::Algorithm;
+use nydus_registry::hosts::{self, Host, Hosts};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+pub use cri::Cri;
+pub use survey::{Survey, registry_of};
+
+use crate::daemons::template;
+
+/// How often the files and the mirror are checked. Each pull checks the files too.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Against a mirror that hangs while a pull waits.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Options {
+    /// Directories, separated by colons, that are searched before containerd's.
+    pub(crate) directories: String,
+    /// Whether the mirror gets client certificates and headers.
+    pub(crate) lends: bool,
+}
+
+/// The file. It has CRI's settings too, because containerd may be down when the snapshotter starts.
+#[derive(Default, Serialize, Deserialize)]
+struct Saved {
+    #[serde(flatten)]
+    hosts: Hosts,
+    cri: Cri,
+}
+
+/// Keeps the file and the mirror up to date.
+pub(crate) struct Watcher {
+    options: Options,
+    file: PathBuf,
+    mirror: PathBuf,
+    /// The process of the containerd that connected last.
+    caller: watch::Receiver<Option<i32>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    inspected: Option<i32>,
+    cri: Cri,
+    survey: Option<Survey>,
+    handover: Option<Handover>,
+    is_saved: bool,
+}
+
+impl std::fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watcher").field("file", &self.file).finish_non_exhaustive()
+    }
+}
+
+impl Watcher {
+    /// Writes the file, and has the routes of this process follow it. `mirror` is its `data_dir`.
+    pub(crate) fn start(
+        options: Options,
+        file: PathBuf,
+        mirror: PathBuf,
+        caller: watch::Receiver<Option<i32>>,
+    ) -> Arc<Self> {
+        // Without the file, the settings are found when containerd calls.
+        let saved =
+            input::read(&file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
+        let state = Mutex::new(State { cri: saved.unwrap_or_default().cri, ..State::default() });
+        hosts::follow(file.clone());
+        let watcher = Arc::new(Self { options, file, mirror, caller, state });
+        watcher.update();
+        tokio::spawn(watcher.clone().run());
+        watcher
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut caller = self.caller.clone();
+        loop {
+            self.tell_mirror().await;
+            if let Ok(Err(_closed)) = tokio::time::timeout(INTERVAL, caller.changed()).await {
+                return;
+            }
+            self.refresh().await;
+        }
+    }
+
+    /// Returns once all that containerd may have read by now is in force.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let this = self.clone();
+        match tokio::task::spawn_blocking(move || this.update()).await {
+            Ok(true) => self.tell_mirror().await,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "cannot read the hosts of registries"),
+        }
+    }
+
+    /// Returns whether the hosts have changed. Blocks.
+    fn update(&self) -> bool {
+        let state = &mut *lock(&self.state);
+        let caller = *self.caller.borrow();
+        let mut is_outdated = state.survey.as_ref().is_none_or(Survey::is_outdated);
+        if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
+            match Cri::of_process(pid) {
+                Ok(cri) => is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri,
+                Err(error) => tracing::warn!(
+                    error = text::report(&*error),
+                    "cannot read containerd's configuration; if it has a config_path, set remote.mirrors_config.dir to that"
+                ),
+            }
+        }
+        if is_outdated {
+            let survey = Survey::take(&self.options.directories, &state.cri);
+            let is_new =
+                |problem: &&String| state.survey.as_ref().is_none_or(|before| !before.problems.contains(problem));
+            survey.problems.iter().filter(is_new).for_each(|problem| tracing::warn!("{problem}"));
+            tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
+            state.handover = Some(Handover::of(&survey.hosts, self.options.lends));
+            state.survey = Some(survey);
+        }
+        if let Some(survey) = state.survey.as_ref().filter(|_| is_outdated || !state.is_saved) {
+            let saved = Saved { hosts: survey.hosts.clone(), cri: state.cri.clone() };
+            let written = template::write(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
+            state.is_saved = written.is_ok();
+            if let (Err(error), true) = (written, is_outdated) {
+                tracing::warn!(%error, "lazy reads follow hosts.toml once this file can be written; retrying");
+            }
+        }
+        is_outdated
+    }
+
+    async fn tell_mirror(&self) {
+        let Some(handover) = lock(&self.state).handover.clone() else { return };
+        if let Err(error) = handover.send(&self.mirror).await {
+            tracing::debug!(%error, "the mirror has not taken the hosts of registries; retrying");
+        }
+    }
+}
+
+/// The hosts as the mirror gets them.
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "it may hold keys")]
+pub struct Handover {
+    body: Bytes,
+    sha256: String,
+}
+
+impl Handover {
+    /// Leaves out the accounts, and without `lends` the other secrets.
+    pub fn of(hosts: &Hosts, lends: bool) -> Self {
+        let mut hosts = Hosts { registries: hosts.registries.clone(), ..Hosts::default() };
+        if !lends {
+            hosts.registries.values_mut().flatten().for_each(Host::strip);
+        }
+        let body = serde_json::to_vec(&hosts).expect("all keys are text");
+        Self { sha256: Algorithm::Sha256.digest(&body).to_string(), body: body.into() }
+    }
+
+    /// Does nothing if the mirror has them, does not run, or is of an earlier release.
+    pub async fn send(&self, data_dir: &Path) -> Result<(), Error> {
+        let client = Client::mirror(data_dir).with_timeout(MIRROR_TIMEOUT);
+        match client.get("/hosts").await {
+            Ok(theirs) if theirs == self.sha256 => Ok(()),
+            Ok(_) => client.call(Method::PUT, "/hosts", self.body.clone()).await.map(drop),
+            Err(Error::Connect(_)) => Ok(()),
+            Err(Error::Refused { status, .. }) if status == 404 => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

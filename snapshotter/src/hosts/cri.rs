@@ -1,0 +1,141 @@
+//! The `registry` section of containerd's configuration. Its API does not show that from 2.0 on, so its program prints it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nydus_host::{input, text};
+use nydus_registry::credentials::IDENTITY;
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+const CONFIG: &str = "/etc/containerd/config.toml";
+const DUMP_TIMEOUT: Duration = Duration::from_secs(15);
+/// CRI's section from containerd 2.0 on, before, and in files of version 1.
+const SECTIONS: [&str; 3] = ["io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri"];
+/// A plugin that came with containerd 1.7.
+const TRANSFER: &str = "io.containerd.transfer.v1.local";
+
+/// How CRI reaches registries.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(missing_debug_implementations, reason = "it holds passwords")]
+pub struct Cri {
+    pub(super) config_path: String,
+    /// By registry or `*`. This and `tls` are the older form of `hosts.toml`.
+    pub(super) mirrors: BTreeMap<String, Mirrors>,
+    pub(super) configs: BTreeMap<String, HostConfig>,
+    /// The `config_path` of the transfer service.
+    pub(super) transfer_path: String,
+    /// containerd 1.6 may pass over `_default`, and over a file without `host` tables.
+    pub(super) is_old: bool,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Mirrors {
+    pub(super) endpoint: Vec<String>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct HostConfig {
+    pub(super) auth: Account,
+    pub(super) tls: Option<Tls>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Account {
+    username: String,
+    password: String,
+    identitytoken: String,
+    auth: String,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Tls {
+    pub(super) insecure_skip_verify: bool,
+    pub(super) ca_file: String,
+    pub(super) cert_file: String,
+    pub(super) key_file: String,
+}
+
+impl Account {
+    /// Returns base64 of `user:password`.
+    pub(super) fn encoded(&self) -> Option<String> {
+        if !self.username.is_empty() {
+            Some(STANDARD.encode(format!("{}:{}", self.username, self.password)))
+        } else if !self.identitytoken.is_empty() {
+            Some(STANDARD.encode(format!("{IDENTITY}:{}", self.identitytoken)))
+        } else {
+            Some(self.auth.clone()).filter(|auth| !auth.is_empty())
+        }
+    }
+}
+
+impl Cri {
+    /// Reads the output of `containerd config dump`.
+    pub fn of_dump(dump: &str) -> Result<Self> {
+        let dump: toml::Table = text::from_toml(dump)?;
+        let plugin = |name: &str| dump.get("plugins")?.get(name);
+        let section = SECTIONS.into_iter().find_map(|name| plugin(name)?.get("registry")).cloned();
+        let found: Self = section.map(Value::try_into).transpose()?.unwrap_or_default();
+        let transfer_path = plugin(TRANSFER).and_then(|transfer| transfer.get("config_path")?.as_str());
+        Ok(Self {
+            transfer_path: transfer_path.unwrap_or_default().to_owned(),
+            is_old: plugin(TRANSFER).is_none(),
+            ..found
+        })
+    }
+
+    /// Blocks.
+    pub(super) fn of_process(pid: i32) -> Result<Self> {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let program = process.join("exe");
+        let directory = process.join("cwd");
+        let arguments = fs::read_to_string(process.join("cmdline")).context("reading its command line")?;
+        let config = directory.join(config_file(&arguments, &program.read_link().context("finding its program")?));
+        // The dump takes tens of milliseconds, for which the first pull would wait.
+        let content = if config.exists() { input::read_text(&config, input::MAX_CONFIG)? } else { String::new() };
+        if !["registry", "config_path", "imports"].iter().any(|key| content.contains(key)) {
+            return Ok(Self::default());
+        }
+        // The socket may be open to other users, whose programs must not run with our rights.
+        let is_ours = |user: u32| user == 0 || user == nix::unistd::geteuid().as_raw();
+        ensure!(is_ours(real_user(&process)?), "process {pid} is another user's");
+
+        let mut command = Command::new(program);
+        // k3s is one program that acts by the name under which it is called.
+        command.arg0("containerd").current_dir(directory).arg("--config").arg(&config).args(["config", "dump"]);
+        let output = input::run(&mut command, &[], DUMP_TIMEOUT).context("running `containerd config dump`")?;
+        ensure!(output.status.success(), "`containerd config dump` fails for {}", config.display());
+        Self::of_dump(&String::from_utf8_lossy(&output.stdout))
+    }
+}
+
+/// Not the owner of its folder in `/proc`, which any process can make root.
+fn real_user(process: &Path) -> Result<u32> {
+    let status = fs::read_to_string(process.join("status"))?;
+    let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
+    user.context("its user is unknown")
+}
+
+pub(super) fn config_file(arguments: &str, program: &Path) -> PathBuf {
+    let mut words = arguments.split('\0').flat_map(|word| word.splitn(if word.starts_with('-') { 2 } else { 1 }, '='));
+    if words.any(|word| matches!(word, "-c" | "--c" | "-config" | "--config"))
+        && let Some(path) = words.next()
+    {
+        return path.into();
+    }
+    // k3s hides its arguments, and runs from `data/VERSION/bin` in its directory.
+    let of_k3s = program.ancestors().nth(4).filter(|_| program.ends_with("k3s"));
+    of_k3s.map_or(CONFIG.into(), |directory| directory.join("agent/etc/containerd/config.toml"))
+}

@@ -1,0 +1,187 @@
+//! Reads the directories of `hosts.toml` files, and CRI's older settings, into one table.
+//!
+//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and `_default`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use axum::http::{HeaderName, HeaderValue};
+use nydus_host::{input, text};
+use nydus_registry::hosts::{DEFAULT, Host, Hosts};
+use nydus_registry::http::{CertificateFile, authority, is_loopback};
+use nydus_registry::registry::host_of;
+
+use super::Cri;
+use super::section::{self, Section};
+
+/// nerdctl reads these, whatever CRI does.
+const USUAL_DIRECTORIES: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
+
+/// Inode, size and time of change; none for a path that does not exist.
+type Stamp = Option<(u64, u64, i64, i64)>;
+
+/// The hosts of all registries at one time.
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub hosts: Hosts,
+    /// What was passed over, each with its fix.
+    pub problems: Vec<String>,
+    stamps: BTreeMap<PathBuf, Stamp>,
+}
+
+impl Survey {
+    /// `first` are directories that come before containerd's, separated by colons. Blocks.
+    pub fn take(first: &str, cri: &Cri) -> Self {
+        let mut survey = Self::default();
+        survey.read_directories(first, |_, _| true);
+        survey.read_directories(&cri.config_path, |name, hosts| !cri.is_old || (name != DEFAULT && hosts.len() > 1));
+        survey.read_older_settings(cri);
+        survey.read_directories(&cri.transfer_path, |_, _| false);
+        survey.read_directories(USUAL_DIRECTORIES, |_, _| false);
+        let accounts =
+            cri.configs.iter().filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
+        survey.hosts.accounts = accounts.collect();
+        survey
+    }
+
+    /// Whether a file or folder has changed since. Blocks.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.stamps.iter().any(|(path, before)| stamp(path) != *before)
+    }
+
+    /// Called before `path` is read, so that no change is missed.
+    fn watch(&mut self, path: &Path) {
+        self.stamps.entry(path.to_owned()).or_insert_with(|| stamp(path));
+    }
+
+    /// `is_binding` tells whether CRI obeys an entry. If not, it pulls from the registry itself, which therefore stays a host.
+    fn read_directories(&mut self, directories: &str, is_binding: impl Fn(&str, &[Host]) -> bool) {
+        for directory in directories.split(':').filter(|path| !path.is_empty()).map(Path::new) {
+            if self.hosts.registries.contains_key(DEFAULT) {
+                return;
+            }
+            self.watch(directory);
+            let listed = directory.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+            let folders: BTreeSet<PathBuf> = self.unless_absent(directory, listed);
+            // Backwards, `_` comes before `:`.
+            for folder in folders.iter().rev() {
+                self.watch(folder);
+                let name = registry_of(folder).to_ascii_lowercase();
+                if !folder.is_dir() || self.hosts.registries.contains_key(&name) {
+                    continue;
+                }
+                let mut hosts = self.read_folder(folder);
+                if !is_binding(&name, &hosts) && hosts.iter().all(|host| host.is_foreign_to(&name)) {
+                    hosts.push(Host::default());
+                }
+                self.hosts.registries.insert(name, hosts);
+            }
+        }
+    }
+
+    fn read_folder(&mut self, folder: &Path) -> Vec<Host> {
+        let path = folder.join("hosts.toml");
+        self.watch(&path);
+        let content = self.unless_absent(&path, input::read(&path, input::MAX_CONFIG));
+        let mut sections = section::parse(&String::from_utf8_lossy(&content), folder).unwrap_or_else(|error| {
+            self.problems.push(format!(
+                "{} is passed over, as by containerd: {}",
+                path.display(),
+                text::report(&*error)
+            ));
+            vec![Section::default()]
+        });
+        // containerd 1.x takes a file without hosts for none, and so reads the certificates beside it.
+        if let [only] = &mut sections[..]
+            && only.files.is_empty()
+        {
+            only.files = self.unless_absent(folder, CertificateFile::list(folder));
+        }
+        sections.into_iter().map(|section| self.load(section)).collect()
+    }
+
+    fn read_older_settings(&mut self, cri: &Cri) {
+        if self.hosts.registries.contains_key(DEFAULT) {
+            return;
+        }
+        let with_tls = cri.configs.iter().filter(|(_, config)| config.tls.is_some()).map(|(name, _)| name);
+        for name in cri.mirrors.keys().chain(with_tls) {
+            let mut hosts = Vec::new();
+            for address in cri.mirrors.get(name).or(cri.mirrors.get("*")).iter().flat_map(|mirrors| &mirrors.endpoint) {
+                match endpoint(address) {
+                    Ok(host) => hosts.push(host),
+                    Err(error) => {
+                        self.problems.push(format!("an endpoint of registry.mirrors.{name:?} is passed over: {error}"));
+                    }
+                }
+            }
+            if hosts.iter().all(|host| host.is_foreign_to(name)) {
+                hosts.push(Host::default());
+            }
+            let hosts = hosts.into_iter().map(|host| self.load(with_older_tls(host, name, cri))).collect();
+            let name = if name == "*" { DEFAULT } else { name };
+            self.hosts.registries.entry(name.to_ascii_lowercase()).or_insert(hosts);
+        }
+    }
+
+    fn load(&mut self, Section { mut host, files }: Section) -> Host {
+        for file in files {
+            file.paths().iter().for_each(|path| self.watch(path));
+            if let Err(error) = host.certificates.add(&file) {
+                self.problems.push(format!("{error}; lazy reads go without them"));
+            }
+        }
+        let is_invalid = |(name, value): &mut (String, String)| {
+            HeaderName::try_from(&*name).is_err() || HeaderValue::try_from(&*value).is_err()
+        };
+        for (name, _) in host.headers.extract_if(.., is_invalid) {
+            self.problems.push(format!("the header {name:?} of a hosts.toml cannot be sent; correct it"));
+        }
+        host
+    }
+
+    fn unless_absent<T: Default>(&mut self, path: &Path, read: io::Result<T>) -> T {
+        read.unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                self.problems.push(format!("cannot read {}, so lazy reads do not follow it: {error}", path.display()));
+            }
+            T::default()
+        })
+    }
+}
+
+/// Unlike in `hosts.toml`, a path is taken as it is.
+fn endpoint(address: &str) -> anyhow::Result<Host> {
+    let root = section::root(address)?;
+    let url = url::Url::parse(&root)?;
+    Ok(Host {
+        root: Some(if url.path() == "/" { root + "/v2" } else { root }),
+        has_either_scheme: !address.contains("://") && is_loopback(&url),
+        ..Host::default()
+    })
+}
+
+fn with_older_tls(host: Host, registry: &str, cri: &Cri) -> Section {
+    let name = host.url().map_or_else(|| host_of(registry).to_owned(), |url| authority(&url));
+    let config = cri.configs.get(&name).or(cri.configs.get(&format!("{name}:443")));
+    let tls = config.and_then(|config| config.tls.clone()).unwrap_or_default();
+    let mut files = vec![
+        CertificateFile::Authority(tls.ca_file.into()),
+        CertificateFile::Client([tls.cert_file.into(), tls.key_file.into()]),
+    ];
+    files.retain(|file| !file.paths()[0].as_os_str().is_empty());
+    Section { host: Host { skip_verify: tls.insecure_skip_verify, ..host }, files }
+}
+
+/// Returns the name of a folder, with a port after a colon.
+pub fn registry_of(folder: &Path) -> String {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let with_port = name.strip_suffix('_').and_then(|name| name.rsplit_once('_'));
+    with_port.map_or(name.to_string(), |(host, port)| format!("{host}:{port}"))
+}
+
+fn stamp(path: &Path) -> Stamp {
+    path.metadata().ok().map(|found| (found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
+}

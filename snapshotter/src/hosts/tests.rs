@@ -1,0 +1,90 @@
+use std::fs;
+
+use super::*;
+
+fn write(directory: &Path, folder: &str, content: &str) {
+    fs::create_dir_all(directory.join(folder)).unwrap();
+    fs::write(directory.join(folder).join("hosts.toml"), content).unwrap();
+}
+
+fn roots(survey: &Survey, registry: &str) -> Vec<String> {
+    survey.hosts.of(registry).into_iter().map(|host| host.root.unwrap_or("itself".into())).collect()
+}
+
+#[test]
+fn hosts_keep_their_order_and_paths() {
+    let dir = tempfile::tempdir().unwrap();
+    let content = "\u{feff}Server = 'r.test/'\r\n[host.'http://z.test//a/']\n[host.'m.test/v2/hub']\noverride_path = true\n\
+        [host.'https://b.test/v2'.header]\nx = ['1', '2']\n";
+    write(dir.path(), "docker.io", content);
+    let survey = Survey::take(dir.path().to_str().unwrap(), &Cri::default());
+    assert_eq!(
+        roots(&survey, "index.docker.io"),
+        ["http://z.test/a/v2", "https://m.test/v2/hub", "https://b.test/v2", "https://r.test/v2"]
+    );
+    assert_eq!(survey.hosts.of("docker.io")[2].headers.len(), 2);
+}
+
+#[test]
+fn first_folder_wins_and_changes_are_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    for (folder, server) in [("1/r.test_5_", "a"), ("1/r.test:5", "b"), ("1/_default", "c"), ("2/s.test", "d")] {
+        write(dir.path(), folder, &format!("server = '{server}'"));
+    }
+    let cri = Cri { config_path: format!("{0}/1:{0}/2", dir.path().display()), ..Cri::default() };
+    let survey = Survey::take("", &cri);
+    assert_eq!(roots(&survey, "R.test:5"), ["https://a/v2"]);
+    assert_eq!(roots(&survey, "s.test"), ["https://c/v2"]);
+    assert!(!survey.is_outdated());
+    write(dir.path(), "1/_default", "");
+    assert!(survey.is_outdated());
+}
+
+#[test]
+fn invalid_file_is_named_and_not_quoted() {
+    for content in
+        ["x = secret", "[host.a]\ncapabilities = ['pul']", "ca = 1", "host = 'secret'", "server = 'ftp://u:secret@h'"]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "r.test", content);
+        let survey = Survey::take(dir.path().to_str().unwrap(), &Cri::default());
+        assert_eq!(roots(&survey, "r.test"), ["itself"]);
+        let problem = &survey.problems[0];
+        assert!(problem.contains("r.test/hosts.toml") && !problem.contains("secret"), "{problem}");
+    }
+}
+
+#[test]
+fn older_settings_are_followed() {
+    let dump = "[plugins.'io.containerd.grpc.v1.cri'.registry]\nmirrors.'docker.io'.endpoint = ['m.test']\n\
+        mirrors.'*'.endpoint = ['http://n.test/x']\nconfigs.'m.test' = {tls.insecure_skip_verify = true, auth = {username = 'u', password = 'p'}}";
+    let survey = Survey::take("", &Cri::of_dump(dump).unwrap());
+    assert_eq!(roots(&survey, "docker.io"), ["https://m.test/v2", "itself"]);
+    assert_eq!(roots(&survey, "r.test"), ["http://n.test/x", "itself"]);
+    assert_eq!(Vec::from_iter(survey.hosts.of("docker.io").iter().map(|host| host.skip_verify)), [true, false]);
+    assert_eq!(survey.hosts.accounts["m.test"], "dTpw");
+}
+
+#[test]
+fn mirror_gets_secrets_only_if_they_are_lent() {
+    let mut host = Host { headers: vec![("x".into(), "HEADER".into())], ..Host::default() };
+    host.certificates.clients.push("KEY".into());
+    let hosts =
+        Hosts { registries: [("r".into(), vec![host])].into(), accounts: [("r".into(), "ACCOUNT".into())].into() };
+    for lends in [false, true] {
+        let body = String::from_utf8(Handover::of(&hosts, lends).body.into()).unwrap();
+        assert_eq!(["HEADER", "KEY", "ACCOUNT"].map(|secret| body.contains(secret)), [lends, lends, false]);
+    }
+}
+
+#[test]
+fn configuration_is_found_from_the_process() {
+    for (arguments, program, file) in [
+        ("containerd\0-c\0/a=b\0", "/bin/containerd", "/a=b"),
+        ("containerd\0--config=/a\0", "/bin/containerd", "/a"),
+        ("containerd\0", "/bin/containerd", "/etc/containerd/config.toml"),
+        ("containerd\0", "/k/data/1/bin/k3s", "/k/agent/etc/containerd/config.toml"),
+    ] {
+        assert_eq!(cri::config_file(arguments, Path::new(program)), Path::new(file));
+    }
+}
