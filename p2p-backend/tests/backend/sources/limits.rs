@@ -62,27 +62,38 @@ fn endless_tree_is_paged_through_the_mirror() {
 #[test]
 #[ignore = "hashes and writes 10 GB: make test-all runs it"]
 fn ten_gigabytes_pass_in_flat_memory() {
-    let (origins, content) = (Origins::start(), Content::noise(1, 10_000_000_000));
+    const GB: u64 = 1_000_000_000;
+    const BEYOND_TRIM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(7);
+    let origins = Origins::start();
+    let content = Content::noise(1, 10 * GB);
     origins.hub.push("org/large", &[("weights", content.clone())]);
     let node = origins.node();
     let mut curl = Command::new("curl");
     curl.args(["-qsSf", "--noproxy", "*", &url(&node, "/hf/hub/org/large/resolve/main/weights")]);
     let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
     let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
-    let mut resident: [u64; 100] = std::array::from_fn(|percent| {
-        let start = percent as u64 * content.size / 100;
-        for part in content.parts(start..start + content.size / 100) {
+    let mut read = |gigabytes: std::ops::Range<u64>| {
+        for part in content.parts(gigabytes.start * GB..gigabytes.end * GB) {
             received.resize(part.len(), 0);
             body.read_exact(&mut received).unwrap();
             assert!(received == part);
         }
-        memory(&node, "VmRSS")
-    });
+    };
+    // While bytes flow, freed pieces stay resident until the next trim of the heap. So the reader pauses for one.
+    let at_rest = || {
+        let flowing = memory(&node, "VmRSS");
+        std::thread::sleep(BEYOND_TRIM_INTERVAL);
+        let resting = memory(&node, "VmRSS");
+        println!("bytes of memory: {flowing} while bytes flow, {resting} at rest");
+        resting
+    };
+    read(0..1);
+    let first = at_rest();
+    read(1..9);
+    let last = at_rest();
+    read(9..10);
     assert!(curl.wait().unwrap().success());
-    // Medians, because memory comes and goes in bursts.
-    let [first, last] = [0, 90].map(|start| *resident[start..start + 10].select_nth_unstable(5).1);
     let peak = memory(&node, "VmHWM");
-    println!("bytes of memory: {first} in the first GB, {last} in the last, {peak} at most");
     assert!(last < first + 16 * MIB && peak < 256 * MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
