@@ -33,7 +33,7 @@ pub struct Cri {
     pub(super) configs: BTreeMap<String, HostConfig>,
     /// The `config_path` of the transfer service.
     pub(super) transfer_path: String,
-    /// containerd 1.6 may pass over `_default`, and over a file without `host` tables.
+    /// containerd 1.6 passes over a file without `host` tables.
     pub(super) is_old: bool,
 }
 

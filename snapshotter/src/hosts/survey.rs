@@ -35,11 +35,11 @@ impl Survey {
     /// `first` are directories that come before containerd's, separated by colons. Blocks.
     pub fn take(first: &str, cri: &Cri) -> Self {
         let mut survey = Self::default();
-        survey.read_directories(first, |_, _| true);
-        survey.read_directories(&cri.config_path, |name, hosts| !cri.is_old || (name != DEFAULT && hosts.len() > 1));
+        survey.read_directories(first, |_| true);
+        survey.read_directories(&cri.config_path, |hosts| !cri.is_old || hosts.len() > 1);
         survey.read_older_settings(cri);
-        survey.read_directories(&cri.transfer_path, |_, _| false);
-        survey.read_directories(USUAL_DIRECTORIES, |_, _| false);
+        survey.read_directories(&cri.transfer_path, |_| false);
+        survey.read_directories(USUAL_DIRECTORIES, |_| false);
         let accounts =
             cri.configs.iter().filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
         survey.hosts.accounts = accounts.collect();
@@ -57,7 +57,7 @@ impl Survey {
     }
 
     /// `is_binding` tells whether CRI obeys an entry. If not, it pulls from the registry itself, which therefore stays a host.
-    fn read_directories(&mut self, directories: &str, is_binding: impl Fn(&str, &[Host]) -> bool) {
+    fn read_directories(&mut self, directories: &str, is_binding: impl Fn(&[Host]) -> bool) {
         for directory in directories.split(':').filter(|path| !path.is_empty()).map(Path::new) {
             if self.hosts.registries.contains_key(DEFAULT) {
                 return;
@@ -73,7 +73,7 @@ impl Survey {
                     continue;
                 }
                 let mut hosts = self.read_folder(folder);
-                if !is_binding(&name, &hosts) && hosts.iter().all(|host| host.is_foreign_to(&name)) {
+                if !is_binding(&hosts) && hosts.iter().all(|host| host.is_foreign_to(&name)) {
                     hosts.push(Host::default());
                 }
                 self.hosts.registries.insert(name, hosts);

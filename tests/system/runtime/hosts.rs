@@ -146,19 +146,23 @@ async fn dockers_folder_serves_nydusify_and_reads_but_not_the_mirror() -> Result
     }
     let site = Site::start(true).await?;
     let rules = Rules { root: "/v2", ..Rules::default() };
-    let host = SiteHost::start(&site.registry.host, Some(site.authority.mutual_acceptor()?), rules).await?;
-    let folder = site.configure(host.host(), "")?;
+    // This address leads to loopback, but does not count as localhost, whose certificates are not checked.
+    let authority = Authority::generate_for(&site.scratch.dir("other")?, std::net::Ipv4Addr::UNSPECIFIED)?;
+    authority.issue_client()?;
+    let host = SiteHost::start(&site.registry.host, Some(authority.mutual_acceptor()?), rules).await?;
+    let name = &host.host().replace("127.0.0.1", "0.0.0.0");
+    let folder = site.configure(name, "")?;
     for file in ["ca.crt", "client.cert", "client.key"] {
-        fs::copy(site.authority.file(file), folder.join(file))?;
+        fs::copy(authority.file(file), folder.join(file))?;
     }
     site.push("app").await?;
-    let [source, target] = [host.host(), &site.registry.host].map(|host| format!("{host}/app:plain"));
+    let [source, target] = [name, &site.registry.host].map(|host| format!("{host}/app:plain"));
     let mut copy = nydusify("copy", &source, &format!("{target}-copy"), &site.scratch.path().join("work"))?;
     run(copy.arg("--cert-dir").arg(&folder))?;
-    site.mount(host.host(), "app").await?;
+    site.mount(name, "app").await?;
     site.read("app", 0)?;
     let handed = fs::read_to_string(site.node.dir.join("p2p/hosts.json"))?;
-    assert!(handed.contains(host.host()) && !handed.contains("PRIVATE KEY"), "{handed}");
+    assert!(handed.contains(name) && !handed.contains("PRIVATE KEY"), "{handed}");
     Ok(())
 }
 

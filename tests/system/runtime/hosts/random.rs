@@ -1,5 +1,7 @@
 //! Seeded `hosts.toml` files, with containerd's pull of the plain image as the reference.
 
+#![expect(clippy::print_stdout, reason = "the test runner shows it")]
+
 use fastrand::Rng;
 
 use super::*;
@@ -41,7 +43,7 @@ async fn host(site: &Site, rng: &mut Rng) -> Result<(SiteHost, String, String)> 
 }
 
 /// Returns whether containerd has pulled.
-async fn compare(site: &Site, seed: u64) -> Result<bool> {
+async fn compare(site: &Site, seed: u64, has_mirror: bool) -> Result<bool> {
     let rng = &mut Rng::with_seed(seed);
     let mut hosts = Vec::new();
     let mut content = String::new();
@@ -65,7 +67,14 @@ async fn compare(site: &Site, seed: u64) -> Result<bool> {
     let by_containerd: Vec<_> = hosts.iter().map(SiteHost::take_contact).collect();
     let context = || format!("SHOAL_SEED={seed}, {folder}/hosts.toml:\n{content}");
     site.mount(NAME, &repository).await.with_context(context)?;
+    let before = site.mirrored()?;
+    let began = std::time::Instant::now();
     site.read(&repository, 0).with_context(context)?;
+    let is_mirrored = site.mirrored()? > before;
+    println!("seed {seed}: read in {:?}, through the mirror: {is_mirrored}", began.elapsed());
+    let has_secrets =
+        content.contains("client =") || content.contains("header =") || content.matches(ACCOUNT).count() > 1;
+    ensure!(has_secrets || is_mirrored == has_mirror, "{}\n{}", context(), site.node.nydusd_log());
     for (host, is_allowed) in hosts.iter().zip(by_containerd) {
         ensure!(is_allowed || !host.take_contact(), "only Shoal has contacted {}; {}", host.url, context());
     }
@@ -82,7 +91,7 @@ async fn compare_all(has_mirror: bool, first: u64) -> Result<()> {
     let site = Site::start(has_mirror).await?;
     let mut pulled = 0;
     for seed in first..first + cases {
-        pulled += u64::from(compare(&site, seed).await?);
+        pulled += u64::from(compare(&site, seed, has_mirror).await?);
     }
     println!("containerd has pulled with {pulled} of {cases} files");
     assert!(pulled * 4 >= cases);
