@@ -147,6 +147,17 @@ async fn directory_is_a_bucket() {
 }
 
 #[tokio::test]
+async fn bucket_with_object_lock_takes_objects_and_parts() {
+    let bucket = Bucket::start("s3").unwrap();
+    bucket.state().has_object_lock = true;
+    for (name, size) in [("whole", 10), ("parts", (16 << 20) + 1)] {
+        let bytes = Content::noise(2, size).bytes();
+        put(&client("s3", &bucket.config()), name, &bytes).await.unwrap();
+        assert!(bucket.get(name) == Some(bytes), "{name}");
+    }
+}
+
+#[tokio::test]
 async fn upload_is_retried_or_aborted() {
     let (bucket, large) = (Bucket::start("s3").unwrap(), Content::noise(2, (16 << 20) + 1).bytes());
     let client = client("s3", &bucket.config());

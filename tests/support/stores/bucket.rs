@@ -5,6 +5,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest as _, Md5};
 use serde_json::{Value, json};
 
 use super::signature::Signature;
@@ -66,6 +69,8 @@ pub struct State {
     pub keys: HashMap<String, Key>,
     /// Whether unsigned reads are allowed.
     pub is_public: bool,
+    /// Whether it has Object Lock with a default retention, so that each object and part needs a checksum.
+    pub has_object_lock: bool,
     /// The injected error.
     pub failure: Option<Failure>,
     begun: u32,
@@ -150,6 +155,11 @@ impl State {
         let sum = request.header("x-amz-content-sha256");
         if sum.len() == 64 && sum != Content::of(body).sha256() {
             return Err((400, "XAmzContentSHA256Mismatch"));
+        }
+        match request.header("content-md5") {
+            "" if self.has_object_lock && request.method == "PUT" => return Err((400, "InvalidRequest")),
+            sum if !sum.is_empty() && sum != STANDARD.encode(Md5::digest(body)) => return Err((400, "BadDigest")),
+            _ => {}
         }
         let no_upload = (404, "NoSuchUpload");
         match (&*request.method, query.get("uploadId")) {

@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use md5::{Digest as _, Md5};
 use nydus_rafs::Algorithm;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -112,6 +115,11 @@ impl Remote {
             // The store rejects a body that has changed on its way.
             let sum = HeaderValue::try_from(Algorithm::Sha256.digest(&body).to_string());
             call.own_headers.insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
+        }
+        if call.method == Method::PUT {
+            // A bucket with Object Lock requires a checksum, and this is the one that all stores know.
+            let sum = HeaderValue::try_from(STANDARD.encode(Md5::digest(&body)));
+            call.own_headers.insert("content-md5", sum.expect("base64 is a header"));
         }
         call.headers.insert(CONTENT_LENGTH, body.len().into());
         call.patience = Some(PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST));
