@@ -7,6 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use nydus_rafs::Algorithm;
+use nydus_registry::image::annotations;
 use serde::{Deserialize, Serialize};
 
 /// Media types and annotation keys.
@@ -66,7 +67,7 @@ pub mod names {
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
     /// Media type.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_is_empty")]
     pub media_type: String,
     /// Digest, with its algorithm.
     pub digest: String,
@@ -76,10 +77,10 @@ pub struct Descriptor {
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "null_is_empty")]
     pub urls: Vec<String>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
     pub annotations: Annotations,
     /// Platform, in indexes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "stated_platform")]
     pub platform: Option<Platform>,
     /// Artifact type, in indexes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -93,6 +94,17 @@ fn null_is_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// Reads a descriptor's platform. One without an architecture states nothing, and containerd takes one without a system for its own.
+fn stated_platform<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Platform>, D::Error> {
+    let mut fields: serde_json::Map<String, serde_json::Value> = null_is_empty(deserializer)?;
+    fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
+    if !fields.contains_key("architecture") {
+        return Ok(None);
+    }
+    fields.entry("os").or_insert_with(|| Platform::host().os.into());
+    serde_json::from_value(fields.into()).map_err(serde::de::Error::custom)
 }
 
 impl Descriptor {
@@ -163,17 +175,18 @@ pub struct Manifest {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "null_is_empty")]
     pub media_type: String,
     /// The image configuration.
     pub config: Descriptor,
     /// The layers, lowest first.
+    #[serde(deserialize_with = "null_is_empty")]
     pub layers: Vec<Descriptor>,
     /// The manifest that this one belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Descriptor>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
     pub annotations: Annotations,
 }
 
@@ -184,12 +197,12 @@ pub struct Index {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "null_is_empty")]
     pub media_type: String,
     /// The manifests.
     pub manifests: Vec<Descriptor>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
     pub annotations: Annotations,
 }
 
@@ -337,6 +350,21 @@ mod tests {
 
     fn platform(text: &str) -> Platform {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn descriptor_may_have_nulls_and_a_partial_platform() {
+        for (platform, expected) in [
+            ("{}", None),
+            ("null", None),
+            (r#"{"os": "", "architecture": null}"#, None),
+            (r#"{"architecture": "arm64"}"#, Some("linux/arm64")),
+        ] {
+            let text = format!(r#"{{"digest": "d", "size": 1, "annotations": {{"a": null}}, "platform": {platform}}}"#);
+            let descriptor: Descriptor = serde_json::from_str(&text).unwrap();
+            assert_eq!(descriptor.platform.map(|platform| platform.to_string()).as_deref(), expected);
+            assert_eq!(descriptor.annotations["a"], "");
+        }
     }
 
     #[test]

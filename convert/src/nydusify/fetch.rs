@@ -77,11 +77,18 @@ pub(super) async fn select(
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
         bail!("the source's image index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
+    let mut guessed = Vec::new();
     // Single-image indexes, and those of simple tools, may omit the platform.
     for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MAX_PLATFORM_LOOKUPS) {
         entry.platform = platform(location, entry).await;
+        guessed.push(entry.digest.clone());
     }
-    let chosen = wanted.choose(&index, nydus)?;
+    let mut offered = index.clone();
+    if matches!(wanted, PlatformFilter::Platforms(_)) {
+        // containerd prefers an entry that states its platform.
+        offered.manifests.sort_by_key(|entry| guessed.contains(&entry.digest));
+    }
+    let chosen = wanted.choose(&offered, nydus)?;
     let mut found = Vec::new();
     for descriptor in chosen {
         let digest = descriptor.digest.as_str();

@@ -32,7 +32,7 @@ pub struct Descriptor {
     pub size: Option<u64>,
     #[serde(deserialize_with = "or_default")]
     pub urls: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "annotations")]
     pub annotations: BTreeMap<String, String>,
     pub platform: Option<Platform>,
 }
@@ -86,6 +86,13 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(from: D)
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
+/// Reads annotations, of which a null is an empty text.
+#[doc(hidden)]
+pub fn annotations<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
+    let all: BTreeMap<String, Option<String>> = or_default(from)?;
+    Ok(all.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+}
+
 fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     Ok(Option::<serde_json::Number>::deserialize(from)?.and_then(|number| number.as_u64()))
 }
@@ -97,7 +104,7 @@ mod tests {
     #[test]
     fn fields_may_be_absent_or_null() {
         let text = r#"{"manifests": null, "config": null, "layers": [
-            {"size": 7, "annotations": {"a": "b"}},
+            {"size": 7, "annotations": {"a": "b", "c": null}},
             {"size": -1, "mediaType": null, "urls": null, "annotations": null, "platform": {"os.features": null}},
             {}
         ]}"#;

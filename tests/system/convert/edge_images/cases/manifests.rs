@@ -77,6 +77,11 @@ fn indexes() -> Vec<Case> {
             let entries = [OTHER, HOST].map(|architecture| repo.document(MANIFEST, &manifest(repo, architecture)));
             repo.document_as("oci", INDEX, &index(&entries));
         }),
+        static_case("index with an empty platform", Same, |repo| {
+            let mut empty = entry(repo, HOST, HOST);
+            empty["platform"] = json!({});
+            repo.document_as("oci", INDEX, &index(&[empty, entry(repo, OTHER, HOST)]));
+        }),
         static_case("index with a wrong platform", Same, |repo| {
             repo.document_as("oci", INDEX, &index(&[entry(repo, OTHER, HOST)]));
         }),
@@ -147,6 +152,7 @@ fn manifests() -> Vec<Case> {
             changed(repo, |manifest| {
                 manifest["more"] = json!({"a": [1]});
                 manifest["annotations"] = Value::Null;
+                manifest["config"]["annotations"] = json!({"empty": null});
             });
         }),
         static_case("manifest of schema 1", Refused("schema 1"), |repo| {
