@@ -1,13 +1,16 @@
-//! A mock registry: the pull side of the distribution spec, with faults on demand and a record of its traffic.
+//! A mock registry: the pull side of the distribution spec, with faults on demand and a record of its traffic. With a [`Profile`] it
+//! imitates a real service, and takes pushes.
 //!
 //! It validates nothing, so it also serves images that a real registry would reject when they are pushed.
 
 mod access;
 mod content;
 mod mode;
+mod profile;
 mod request;
 mod response;
 mod server;
+mod uploads;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,8 +24,11 @@ use self::access::Access;
 use self::content::{BLOB, Content, INDEX, MANIFEST};
 pub use self::content::{Repository, blob_path, descriptor, digest};
 pub use self::mode::Mode;
+use self::profile::Service;
+pub use self::profile::{LOGIN, Profile};
 pub use self::request::Request;
 use self::server::{Addresses, Server};
+use self::uploads::Uploads;
 
 /// In place of a repository's name: every repository.
 pub const ANY: &str = "*";
@@ -59,6 +65,8 @@ struct Shared {
 struct State {
     content: Content,
     access: Access,
+    service: Option<Service>,
+    uploads: Uploads,
     requests: Vec<Request>,
     token_requests: Vec<Request>,
     stalled: Vec<Request>,
@@ -197,6 +205,21 @@ impl MockRegistry {
     /// Returns the `WWW-Authenticate` that a refused caller gets.
     pub fn challenge(&self, repository: &str) -> String {
         self.shared.state().access.challenge(Some(repository))
+    }
+
+    /// Behaves as this service from now on, in place of its access rules. Anyone may pull, and [`LOGIN`] may push.
+    pub fn imitate(&self, profile: Profile) {
+        self.shared.state().service = Some(Service { profile, addresses: self.addresses });
+    }
+
+    /// Returns the `host:port` to which a [`Profile`] redirects. Its requests are among [`Self::token_requests`].
+    pub fn other_host(&self) -> String {
+        self.addresses.tokens.to_string()
+    }
+
+    /// Keeps only so many bytes of the next PATCH that has more, and answers it with 502.
+    pub fn interrupt_upload(&self, after: usize) {
+        self.shared.state().uploads.interruption = Some(after);
     }
 
     /// Sets how it treats new and stalled requests.

@@ -53,9 +53,7 @@ impl Repository {
 
     /// Returns the path.
     pub(super) fn insert(&self, place: &str, media_type: &str, bytes: Bytes) -> String {
-        let path = path(&self.name, place);
-        self.shared.state().content.0.insert(path.clone(), Object { media_type: media_type.to_owned(), bytes });
-        path
+        self.shared.state().content.insert(&self.name, place, media_type, bytes)
     }
 }
 
@@ -75,6 +73,13 @@ impl Content {
         let (kind, _) = place.split_once('/')?;
         let paths = [path(repository, place), path(ANY, place), path(ANY, &format!("{kind}/{ANY}"))];
         paths.iter().find_map(|path| self.0.get(path))
+    }
+
+    /// Returns the path.
+    pub(super) fn insert(&mut self, repository: &str, place: &str, media_type: &str, bytes: Bytes) -> String {
+        let path = path(repository, place);
+        self.0.insert(path.clone(), Object { media_type: media_type.to_owned(), bytes });
+        path
     }
 
     pub(super) fn remove(&mut self, repository: &str, place: &str) {

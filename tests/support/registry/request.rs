@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 
+use bytes::Bytes;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
 
@@ -15,6 +16,7 @@ pub struct Request {
     /// Path and query, as sent.
     pub target: String,
     headers: HashMap<String, String>,
+    pub(super) body: Bytes,
 }
 
 impl Request {
@@ -54,6 +56,17 @@ impl Request {
         Some((&rest[..slash], &rest[slash + 1..]))
     }
 
+    /// Returns the repository and the id of an upload, which is empty for a new one.
+    pub(super) fn upload(&self) -> Option<(&str, &str)> {
+        self.path().strip_prefix("/v2/")?.split_once("/blobs/uploads/")
+    }
+
+    /// Returns a parameter of its query.
+    pub(super) fn parameter(&self, name: &str) -> Option<String> {
+        let (_, query) = self.target.split_once('?')?;
+        url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+    }
+
     pub(super) fn is_for_blob(&self) -> bool {
         self.subject().is_some_and(|(_, place)| place.starts_with("blobs/"))
     }
@@ -62,19 +75,29 @@ impl Request {
         self.method == "HEAD"
     }
 
-    /// Reads a request, and skips its body.
     pub(super) async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
         let mut lines = stream.lines();
         let first = lines.next_line().await?.unwrap_or_default();
         let [method, target, _] = first.split(' ').collect::<Vec<_>>()[..] else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        let mut request = Self { method: method.into(), target: target.into(), headers: HashMap::new() };
+        let mut request =
+            Self { method: method.into(), target: target.into(), headers: HashMap::new(), body: Bytes::new() };
         while let Some((name, value)) = lines.next_line().await?.unwrap_or_default().split_once(':') {
             request.headers.entry(name.to_ascii_lowercase()).or_insert_with(|| value.trim().to_owned());
         }
-        let length = request.header("content-length").parse().unwrap_or(0);
-        stream.read_exact(&mut vec![0; length]).await?;
+        let mut body = vec![0; request.header("content-length").parse().unwrap_or(0)];
+        stream.read_exact(&mut body).await?;
+        while request.header("transfer-encoding") == "chunked" {
+            let line = stream.lines().next_line().await?.unwrap_or_default();
+            let length = u64::from_str_radix(&line, 16).map_err(io::Error::other)?;
+            stream.take(length).read_to_end(&mut body).await?;
+            stream.lines().next_line().await?;
+            if length == 0 {
+                break;
+            }
+        }
+        request.body = body.into();
         Ok(request)
     }
 }

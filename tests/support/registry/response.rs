@@ -111,6 +111,22 @@ impl Response {
     }
 }
 
+impl State {
+    pub(super) fn answer(&mut self, request: &Request, mode: &Mode) -> Response {
+        match self.service {
+            Some(service) => service.answer(request, mode, self),
+            None => Response::to(request, mode, self),
+        }
+    }
+
+    pub(super) fn answer_at_other_host(&mut self, request: &Request) -> Response {
+        match self.service {
+            Some(service) => service.answer_at_other_host(request, self),
+            None => self.access.issue(request),
+        }
+    }
+}
+
 /// Returns content as this mode sends it.
 pub(super) fn as_sent(bytes: &Bytes, mode: &Mode) -> Bytes {
     if *mode == Mode::Corrupt { bytes.iter().map(|byte| byte ^ 1).collect() } else { bytes.clone() }

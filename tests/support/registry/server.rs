@@ -94,7 +94,7 @@ impl Connection {
         loop {
             let request = Request::read(&mut self.stream).await?;
             self.shared.state().token_requests.push(request.clone());
-            let response = self.shared.state().access.issue(&request);
+            let response = self.shared.state().answer_at_other_host(&request);
             self.send(&request, &response, &Mode::Plain).await?;
         }
     }
@@ -111,7 +111,7 @@ impl Connection {
                 // Until the client hangs up.
                 return self.stream.fill_buf().await.map(drop);
             }
-            let response = Response::to(&request, &mode, &self.shared.state());
+            let response = self.shared.state().answer(&request, &mode);
             self.send(&request, &response, &mode).await?;
             if response.framing == Framing::Close || request.header("connection") == "close" {
                 return Ok(());
