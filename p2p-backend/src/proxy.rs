@@ -13,6 +13,7 @@ mod outage;
 pub(crate) mod prefixed;
 mod profile;
 mod public;
+mod realms;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
@@ -53,6 +54,7 @@ use naming::Naming;
 use outage::Outages;
 use profile::Profiles;
 use public::PublicRecords;
+use realms::{Realm, Realms};
 use request::{ParsedRequest, RequestParser, Target};
 use tunnel::Tunnels;
 
@@ -75,6 +77,7 @@ pub(crate) struct Proxy {
     pub(crate) blobs: Arc<Blobs>,
     pub(crate) naming: Arc<Naming>,
     pub(crate) records: Arc<PublicRecords>,
+    pub(crate) realms: Realms,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,
     profiles: Arc<Profiles>,
@@ -101,6 +104,7 @@ impl Proxy {
             blobs: Blobs::new(services, settings, &admission, &requests),
             naming: Naming::new(services, &parser, &manifests),
             profiles: Profiles::new(services, settings, &admission),
+            realms: Realms::new(services, &parser),
             tunnels: Tunnels::new(services, &parser),
             parser,
             records,
@@ -143,6 +147,17 @@ impl Proxy {
         answer
     }
 
+    /// Answers a request for a token with what the registry says.
+    pub(crate) async fn relay_token(&self, realm: Realm, request: Request) -> Response {
+        let outcome = match self.requests.try_acquire() {
+            Ok(_permit) => self.realms.relay(realm, request).await,
+            Err(_) => Err(Failure::Overloaded),
+        };
+        let answer = outcome.unwrap_or_else(|failure| failure.answer(false, Resource::Repository));
+        self.metrics.requests.get_or_create(&ResponseLabels { kind: "other", code: answer.status().as_u16() }).inc();
+        answer
+    }
+
     async fn respond(self: &Arc<Self>, request: &Parts, body: Body) -> (&'static str, Result<Response, Failure>) {
         // In HTTP/2 every request has an authority, and it names this mirror.
         let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
@@ -180,6 +195,9 @@ impl Proxy {
 
     /// Tracks authentication challenges and the requests that return with a token.
     fn watch_for_tokens(&self, parsed: &ParsedRequest, failure: Option<&Failure>) {
+        if let (Some(registry), Some(Failure::Upstream(error))) = (&parsed.registry, failure) {
+            self.realms.note(registry, error);
+        }
         let (Some(registry), Some(repo)) = (&parsed.registry, parsed.target.repo()) else { return };
         let place = format!("{registry}/{repo}");
         let mut challenged = lock(&self.challenged);

@@ -12,8 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use nydus_host::{input, text};
 
-/// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
-const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a credential helper: on a cold machine, one that starts an interpreter and calls a cloud API takes many seconds.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The user name that marks the password as a refresh token.
 pub const IDENTITY: &str = "<token>";
@@ -102,7 +102,7 @@ impl Credential {
     /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a file or an entry the result is
     /// anonymous.
     ///
-    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to five seconds while a helper
+    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to a minute while a helper
     /// runs, and fails if the file is unreadable or a helper fails.
     pub fn from_docker_config(registry: &str) -> Result<Self, CredentialError> {
         let text = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();

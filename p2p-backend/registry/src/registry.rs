@@ -13,6 +13,7 @@ mod endpoint;
 mod error;
 #[doc(hidden)]
 pub mod head;
+mod login;
 mod manifest;
 mod push;
 mod redirect;
@@ -145,6 +146,7 @@ struct Inner {
     identity: Arc<Identity>,
     wanted: Mutex<HashMap<(String, Access), AuthScheme>>,
     targets: blob::Targets,
+    logins: login::Logins,
     blob_url_scheme: Option<String>,
     blob_redirected_host: Option<String>,
     traffic: Arc<Traffic>,
@@ -252,6 +254,7 @@ impl Client {
             identity,
             wanted: Mutex::default(),
             targets: blob::Targets::default(),
+            logins: login::Logins::default(),
             blob_url_scheme: options.blob_url_scheme.filter(|text| !text.is_empty()),
             blob_redirected_host: options.blob_redirected_host.filter(|text| !text.is_empty()),
             traffic: options.traffic,

@@ -101,6 +101,12 @@ impl Front {
             return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");
         }
         if is_proxied && !is_tunnel {
+            if listener == Listener::Node {
+                let finding = Box::pin(self.proxy.realms.find(request.method(), request.uri()));
+                if let Some(realm) = finding.await {
+                    return Box::pin(self.proxy.relay_token(realm, request)).await;
+                }
+            }
             match self.apply_rules(&request, listener) {
                 Ok(Destination::File(proxied)) => return self.sources.answer(request, listener, Some(proxied)).await,
                 Ok(Destination::Uri(uri)) => *request.uri_mut() = uri,

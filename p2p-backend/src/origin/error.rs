@@ -74,10 +74,11 @@ impl UpstreamError {
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
                 Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
             }
-            // Tokens are requested with the lent account, so a failure is not the caller's.
-            error @ RegistryError::Token { .. } => {
-                Self::Invalid { by, reason: format!("{error}; check its [registry.lend]") }
-            }
+            // Tokens are requested with the lent account, or anonymously after a redirect, so a failure is not the caller's.
+            error @ RegistryError::Token { .. } => Self::Invalid {
+                by,
+                reason: format!("{error}; check its [registry.lend], or whether it redirects to a private registry"),
+            },
             other => Self::Invalid { by, reason: other.to_string() },
         }
     }

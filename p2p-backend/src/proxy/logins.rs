@@ -7,7 +7,7 @@ use http::header::ACCEPT;
 use http::{HeaderValue, Method, StatusCode};
 use nydus_host::sync::lock;
 use nydus_host::text;
-use nydus_registry::registry::{Access, Call, Client};
+use nydus_registry::registry::{Access, Call, Client, RegistryError};
 use nydus_scheduler::AuthKeys;
 
 use super::ANY_MANIFEST;
@@ -89,10 +89,15 @@ impl Logins {
             let mut call =
                 Call::new(Method::HEAD, client.url(path.trim_start_matches('/')).await?, repository, Access::Pull);
             call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
+            call.is_tentative = path.rsplit('/').nth(1) == Some("blobs");
             if known.is_none() {
-                client.call(&call).await?;
+                match client.call(&call).await {
+                    // The read itself shows whether the login is good.
+                    Err(RegistryError::Refused(_)) if call.is_tentative => {}
+                    answer => drop(answer?),
+                }
             }
-            Ok::<_, nydus_registry::registry::RegistryError>(Login { last: client.authorization(&call).await?, client })
+            Ok::<_, RegistryError>(Login { last: client.authorization(&call).await?, client })
         };
         match Box::pin(attempt).await {
             Ok(login) => {

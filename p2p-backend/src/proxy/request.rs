@@ -113,6 +113,8 @@ pub(crate) enum Refused {
     Loop,
     #[error("the startup profile is incomplete, or larger than 1 MiB")]
     Profile,
+    #[error("the request for a token is incomplete, or larger than 64 KiB")]
+    TokenForm,
 }
 
 impl Refused {
@@ -120,7 +122,7 @@ impl Refused {
         match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Path(_) => StatusCode::NOT_FOUND,
-            Self::NoRegistry | Self::OutputPath | Self::Profile => StatusCode::BAD_REQUEST,
+            Self::NoRegistry | Self::OutputPath | Self::Profile | Self::TokenForm => StatusCode::BAD_REQUEST,
             // All known callers fall back to the registry on 502.
             Self::Registry(_) => StatusCode::BAD_GATEWAY,
             Self::Loop => StatusCode::LOOP_DETECTED,

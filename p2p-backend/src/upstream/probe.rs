@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Method, StatusCode};
 use nydus_registry::registry::head::{CONFIRM, content_range, is_page, length};
-use nydus_registry::registry::{RegistryError, is_redirect};
+use nydus_registry::registry::{AuthIdentity, RegistryError, is_redirect};
 use nydus_scheduler::port::Upstream;
 
 use super::consent::{Consent, is_message};
@@ -159,7 +159,18 @@ impl Probe<'_> {
             return Ok(None);
         }
         let head = Call { method: Method::HEAD, range: None, ..call.clone() };
-        let answer = link.client.call(&self.upstreams.registry(via, link).request(&head).await?).await?;
+        let mut request = self.upstreams.registry(via, link).request(&head).await?;
+        request.is_tentative = call.blob.is_some();
+        // A caller without a token needs the challenge, and GET would only repeat it.
+        let has_no_token = request.who == AuthIdentity::Caller(None);
+        let answer = match link.client.call(&request).await {
+            Err(RegistryError::Refused(refusal))
+                if request.is_tentative && (!has_no_token || refusal.challenges.is_empty()) =>
+            {
+                return Ok(None);
+            }
+            answer => answer?,
+        };
         let status = answer.status();
         match status.as_u16() {
             _ if status.is_success() => Ok(Consent::of_head(call.path, status, answer.headers())),

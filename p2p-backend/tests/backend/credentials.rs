@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
+use nydus_backend::registry::ClientOptions;
 use nydus_backend::{Avoid, Credential, CredentialSource, RouteOptions, Urgency};
+use nydus_test_support::registry::{MockRegistry, Profile, digest};
 use serde_json::json;
 
 use crate::reader::{blob, expected, good, options, read, route, with_deadline};
-use crate::server::{Reply, Seen, Server};
+use crate::server::{Reply, Seen, Server, client};
 
 #[tokio::test]
 async fn new_credential_applies_to_all_sources() {
@@ -110,4 +112,48 @@ async fn failing_credential_source_takes_bounded_time() {
         assert!(read(&route(&origin.host(), json!([]), options)).await.unwrap_err().is_denied());
     }
     assert_eq!(never.load(SeqCst), 2);
+}
+
+#[tokio::test]
+async fn upload_outlives_its_password() {
+    for refusal in [401, 403] {
+        let current = Arc::new(AtomicUsize::new(1));
+        let accepted = Arc::clone(&current);
+        let registry = Server::start(move |seen| match seen.header("authorization") {
+            "" => Reply::new(401).header("WWW-Authenticate", "Basic"),
+            given if given == basic(accepted.load(SeqCst)).basic_header().unwrap() => {
+                Reply::new(202).header("Location", "/u")
+            }
+            _ => Reply::new(refusal),
+        })
+        .await;
+        let client = registry.client();
+        let known = Arc::clone(&current);
+        client.renew_with(move |_| std::future::ready(Some(basic(known.load(SeqCst)))));
+        let mut upload = client.start_upload("a").await.unwrap();
+        let byte = || futures::stream::iter([std::io::Result::Ok(bytes::Bytes::from("x"))]);
+
+        current.store(2, SeqCst);
+        let begun = std::time::Instant::now();
+        let error = upload.part(1, byte()).await.unwrap_err();
+        assert!(upload.renew(&error, begun).await);
+        assert!(!upload.renew(&error, std::time::Instant::now()).await, "the password is the same");
+        upload.part(1, byte()).await.unwrap();
+
+        current.store(3, SeqCst);
+        upload.finish(&digest(b"x"), bytes::Bytes::new()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn refused_head_keeps_the_token() {
+    for (credential, tokens) in [(Credential::Anonymous, 1), (Credential::Bearer("pull-given".into()), 0)] {
+        let registry = MockRegistry::with_blob(b"blob");
+        registry.imitate(Profile::EcrPublic);
+        let client = client(&registry.host, ClientOptions { credential, ..ClientOptions::default() });
+        assert_eq!(client.blob_size("a", &digest(b"blob")).await.unwrap(), 4);
+        assert_eq!(client.blob_size("a", &registry.put(bytes::Bytes::new())).await.unwrap(), 0);
+        assert!(!client.has_blob("a", &digest(b"other")).await.unwrap());
+        assert_eq!(registry.requests().iter().filter(|request| request.path() == "/token/").count(), tokens);
+    }
 }

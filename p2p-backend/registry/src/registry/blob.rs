@@ -190,13 +190,16 @@ impl BlobStream {
 impl Client {
     /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused or has no length.
     pub async fn blob_size(&self, repository: &str, digest: &str) -> Result<u64, RegistryError> {
-        match self.head_blob(repository, digest, &BlobRequest::default()).await {
+        match self.try_head(repository, digest).await {
             Ok(Some(size)) => return Ok(size),
             Ok(None) => {}
             Err(error) if is_head_unsupported(&error) => {}
             Err(error) => return Err(error),
         }
-        let stream = self.blob(repository, digest, &BlobRequest::range(0..1)).await?;
+        let stream = match self.blob(repository, digest, &BlobRequest::range(0..1)).await {
+            Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) => return Ok(0),
+            stream => stream?,
+        };
         stream.total().ok_or_else(|| RegistryError::Form {
             url: stream.url.clone(),
             reason: "without telling the size of the blob".to_owned(),
@@ -205,7 +208,7 @@ impl Client {
 
     /// Returns whether a blob exists: from HEAD, or from a GET of the first byte if HEAD is refused.
     pub async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
-        let mut asked = self.head_blob(repository, digest, &BlobRequest::default()).await.map(drop);
+        let mut asked = self.try_head(repository, digest).await.map(drop);
         if asked.as_ref().is_err_and(is_head_unsupported) {
             asked = self.blob(repository, digest, &BlobRequest::range(0..1)).await.map(drop);
         }
@@ -229,8 +232,18 @@ impl Client {
     ) -> Result<Option<u64>, RegistryError> {
         let mut call = self.blob_call(Method::HEAD, repository, digest, request).await?;
         call.headers.remove(RANGE);
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        self.stated_size(&call).await
+    }
+
+    /// The same for a caller that goes on with GET if HEAD [is unsupported](is_head_unsupported).
+    async fn try_head(&self, repository: &str, digest: &str) -> Result<Option<u64>, RegistryError> {
+        let call = self.blob_call(Method::HEAD, repository, digest, &BlobRequest::default()).await?;
+        self.stated_size(&Call { is_tentative: true, ..call }).await
+    }
+
+    async fn stated_size(&self, call: &Call<'_>) -> Result<Option<u64>, RegistryError> {
+        let response = self.call(call).await?;
+        let response = self.follow(call, response).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         if head::is_page(response.headers()) {
             let url = loggable(response.url());
@@ -267,7 +280,7 @@ impl Client {
 
     /// Checks that the registry has a blob and accepts the credential, without a cached redirect target.
     pub(crate) async fn revalidate_blob(&self, repository: &str, digest: &str) -> Result<(), RegistryError> {
-        match self.head_blob(repository, digest, &BlobRequest::default()).await {
+        match self.try_head(repository, digest).await {
             // Pull-through caches answer HEAD only for blobs that they have already fetched.
             Err(error) if is_head_unsupported(&error) || error.status() == Some(StatusCode::NOT_FOUND) => {}
             outcome => return outcome.map(drop),
@@ -383,10 +396,10 @@ impl Client {
     }
 }
 
-/// Returns whether an error only means that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
+/// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
 /// A 404 is conclusive.
 fn is_head_unsupported(error: &RegistryError) -> bool {
-    matches!(error.status().map(|status| status.as_u16()), Some(400 | 403 | 405 | 406 | 501))
+    matches!(error, RegistryError::Refused(refusal) if matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501))
 }
 
 fn target_key(call: &Call<'_>) -> TargetKey {

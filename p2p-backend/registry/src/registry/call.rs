@@ -3,10 +3,10 @@
 //! A request uses the scheme that last worked for its repository; after a 401 the challenge is answered and the request repeated, at most
 //! twice. A request on behalf of a caller is sent as it is, and its 401 is returned to the caller.
 //!
-//! Only the client's own scheme, host and port get its credential and headers ([`Client::request`]), and only their challenges count
-//! ([`Client::refusal`]). So a URL from a response is safe to call, wherever it leads.
+//! Only the client's own scheme, host and port get its credential and headers ([`Client::request`]), and only their challenges are passed on
+//! ([`Client::refusal`]). Any other host has its own [`Login`]. So a URL from a response is safe to call, wherever it leads.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, WARNING, WWW_AUTHENTICATE};
@@ -15,9 +15,10 @@ use nydus_host::sync::lock;
 use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
+use super::login::{Login, is_denial};
 use super::token::{MARK, TokenKey};
 use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, secret};
-use crate::http::loggable;
+use crate::http::{is_loopback, loggable};
 
 /// Bytes of an error response's body that are kept for the message.
 pub(super) const MAX_ERROR_BODY: usize = 2048;
@@ -62,6 +63,9 @@ pub struct Call<'c> {
     pub patience: Option<Duration>,
     /// Bypasses the cached redirect target.
     pub revalidate: bool,
+    /// A refusal says nothing about the credential, and the caller follows it with GET: public.ecr.aws answers the HEAD request for a
+    /// blob with 401 although the token is good.
+    pub is_tentative: bool,
 }
 
 /// The identity with which a request is sent.
@@ -87,6 +91,7 @@ impl<'c> Call<'c> {
             who: AuthIdentity::Ours,
             patience: None,
             revalidate: false,
+            is_tentative: false,
         }
     }
 }
@@ -121,21 +126,32 @@ impl Client {
     /// Sends an authenticated request and answers challenges. Returns any response but a 401.
     #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
-        if !self.is_own(&call.url) {
-            let response = self.send(self.request(call, None), call.patience).await?;
-            return match response.status() {
-                StatusCode::UNAUTHORIZED => Err(self.refusal(&call.method, response).await),
-                _ => Ok(response),
-            };
-        }
-        if let Some(objects) = self.objects() {
+        let login = self.login_at(&call.url);
+        if let Some(objects) = self.objects().filter(|_| login.is_own()) {
             return Box::pin(objects.call(self, call)).await;
         }
+        let mut may_renew = call.who == AuthIdentity::Ours;
+        loop {
+            let sent = Instant::now();
+            let outcome = self.call_as(&login, call).await;
+            let is_denied = match &outcome {
+                Ok(_) | Err(RegistryError::Refused(_)) if call.is_tentative => false,
+                Ok(response) => response.status() == StatusCode::FORBIDDEN,
+                Err(error) => is_denial(error),
+            };
+            if !(is_denied && may_renew && Box::pin(self.renew(&login, sent)).await) {
+                return outcome;
+            }
+            may_renew = false;
+        }
+    }
+
+    async fn call_as(&self, login: &Login<'_>, call: &Call<'_>) -> Result<Response, RegistryError> {
         let (mut bare, mut renewed, mut without) = (false, false, false);
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
-            let has_mark = !without && self.mark().is_some();
-            let proof = if bare { Ok(Authorization::None) } else { self.proof(call, has_mark).await };
+            let has_mark = !without && login.is_own() && self.mark().is_some();
+            let proof = if bare { Ok(Authorization::None) } else { self.proof(login, call, has_mark).await };
             let proof = match proof {
                 Err(error @ RegistryError::Token { .. }) if has_mark && error.is_transient() => {
                     without = true;
@@ -148,25 +164,28 @@ impl Client {
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
             }
+            if call.is_tentative && proof.header().is_some() {
+                return Err(self.refusal(&call.method, response).await);
+            }
             let offered = challenges(response.headers());
             let key = (call.repository.to_owned(), call.access.clone());
             // Invalidates the rejected token, even if no attempt follows.
             match &proof {
                 Authorization::None | Authorization::Given(_) | Authorization::Basic(_) => {}
-                Authorization::Static(value) => self.0.identity.refuse_static(value),
-                Authorization::Token(_, key, text) => self.0.identity.refuse(key, text),
+                Authorization::Static(value) => login.identity().refuse_static(value),
+                Authorization::Token(_, key, text) => login.identity().refuse(key, text),
             }
             // Repeating a rejected password could lock the account.
             let is_final = last || matches!(proof, Authorization::Given(_) | Authorization::Basic(_));
             if is_final {
                 if !matches!(proof, Authorization::Given(_)) {
-                    lock(&self.0.wanted).remove(&key);
+                    lock(login.schemes()).remove(&key);
                 }
                 return Err(self.refusal(&call.method, response).await);
             }
-            match self.choose(&offered, call) {
+            match choose(login, &offered, call) {
                 Some(wanted) => {
-                    let mut all = lock(&self.0.wanted);
+                    let mut all = lock(login.schemes());
                     if all.len() >= MAX_CACHED {
                         all.clear();
                     }
@@ -177,7 +196,7 @@ impl Client {
                 None if matches!(proof, Authorization::Token(..)) && !renewed => renewed = true,
                 // Otherwise an anonymous request may get a challenge.
                 None if proof.header().is_some() => {
-                    lock(&self.0.wanted).remove(&key);
+                    lock(login.schemes()).remove(&key);
                     bare = true;
                 }
                 None => return Err(self.refusal(&call.method, response).await),
@@ -189,7 +208,7 @@ impl Client {
     /// Returns the header with which a request would be sent now; none before a challenge for its repository.
     #[doc(hidden)]
     pub async fn authorization(&self, call: &Call<'_>) -> Result<Option<HeaderValue>, RegistryError> {
-        Ok(self.proof(call, false).await?.header().cloned())
+        Ok(self.proof(&self.login_at(&call.url), call, false).await?.header().cloned())
     }
 
     /// Whether `url` has the scheme, host and port of this client.
@@ -197,7 +216,8 @@ impl Client {
         self.0.base.get().is_some_and(|base| base.origin() == url.origin())
     }
 
-    /// Builds every request to a registry or to a URL that it names. Another origin gets nothing that identifies the client or its caller.
+    /// Builds every request to a registry or to a URL that it names. `proof` is from the [`Login`] at that URL. Another origin gets
+    /// nothing that identifies the client or its caller at the registry.
     pub(super) fn request(&self, call: &Call<'_>, proof: Option<&HeaderValue>) -> Request {
         let mut request = Request::new(call.method.clone(), call.url.clone());
         *request.body_mut() = call.body.clone().map(Into::into);
@@ -205,6 +225,7 @@ impl Client {
         if !self.is_own(&call.url) {
             headers.extend(call.headers.clone());
             headers.remove(AUTHORIZATION);
+            headers.extend(proof.map(|proof| (AUTHORIZATION, proof.clone())));
             return request;
         }
         headers.extend(self.0.headers.clone());
@@ -242,58 +263,39 @@ impl Client {
     }
 
     /// Returns the authorization for a request; `is_optional` is passed to [`Identity::token`](super::token::Identity::token).
-    pub(super) async fn proof(&self, call: &Call<'_>, is_optional: bool) -> Result<Authorization, RegistryError> {
-        if !self.is_own(&call.url) {
-            return Ok(Authorization::None);
-        }
-        if let AuthIdentity::Caller(given) = &call.who {
+    pub(super) async fn proof(
+        &self,
+        login: &Login<'_>,
+        call: &Call<'_>,
+        is_optional: bool,
+    ) -> Result<Authorization, RegistryError> {
+        if let AuthIdentity::Caller(given) = &call.who
+            && login.is_own()
+        {
             return Ok(Authorization::Given(given.clone()));
         }
-        if let Some(value) = self.0.identity.static_bearer() {
+        if let Some(value) = login.identity().static_bearer() {
             return Ok(Authorization::Static(value));
         }
-        let wanted = lock(&self.0.wanted).get(&(call.repository.to_owned(), call.access.clone())).cloned();
+        let wanted = lock(login.schemes()).get(&(call.repository.to_owned(), call.access.clone())).cloned();
         match wanted {
             None => Ok(Authorization::None),
-            Some(AuthScheme::Basic) => Ok(self.0.identity.basic().map_or(Authorization::None, Authorization::Basic)),
+            Some(AuthScheme::Basic) => Ok(login.identity().basic().map_or(Authorization::None, Authorization::Basic)),
             Some(AuthScheme::Token(key)) => {
+                // Only if both hosts are on loopback may the token service be there.
+                let challenger = self.0.base.get().filter(|base| !is_loopback(base)).unwrap_or(&call.url);
                 // Boxed: this rare future would enlarge every request.
-                let text = Box::pin(self.0.identity.token(&key, &call.url, is_optional)).await?;
+                let token = Box::pin(login.identity().token(&key, challenger, is_optional)).await;
+                let text = token.inspect_err(|_| {
+                    // Storage may challenge an expired URL, and yet need no token for the next one.
+                    if !login.is_own() {
+                        lock(login.schemes()).clear();
+                    }
+                })?;
                 let value = secret(&format!("Bearer {text}"))?;
                 Ok(Authorization::Token(value, key, text))
             }
         }
-    }
-
-    /// Selects a supported challenge; Bearer first, because it shows the password to fewer hosts.
-    fn choose(&self, offered: &[Challenge], call: &Call<'_>) -> Option<AuthScheme> {
-        let bearer = offered.iter().find_map(|challenge| match challenge {
-            Challenge::Bearer { realm, service, scope } => {
-                let realm = call.url.join(realm).ok()?;
-                let own = if call.repository.is_empty() { Vec::new() } else { call.access.scopes(call.repository) };
-                let mut scopes: Vec<String> =
-                    scope.iter().flat_map(|text| text.split_ascii_whitespace()).map(str::to_owned).collect();
-                // The registry's scope suffices for a pull, but may not cover the next steps of a push.
-                if scopes.is_empty() || call.access != Access::Pull {
-                    let less = format!("repository:{}:", call.repository);
-                    scopes.retain(|scope| !scope.starts_with(&less));
-                    scopes.extend(own);
-                }
-                scopes.sort_unstable();
-                scopes.dedup();
-                Some(AuthScheme::Token(TokenKey {
-                    realm,
-                    service: service.clone(),
-                    scopes,
-                    from_tls: call.url.scheme() == "https",
-                }))
-            }
-            Challenge::Basic => None,
-        });
-        bearer.or_else(|| {
-            let basic = offered.contains(&Challenge::Basic) && self.0.identity.basic().is_some();
-            basic.then_some(AuthScheme::Basic)
-        })
     }
 
     /// Converts an unexpected response to an error.
@@ -327,4 +329,43 @@ impl Client {
     ) -> Result<Response, RegistryError> {
         if wanted.contains(&response.status()) { Ok(response) } else { Err(self.refusal(method, response).await) }
     }
+}
+
+/// Selects a supported challenge; Bearer first, because it shows the password to fewer hosts.
+fn choose(login: &Login<'_>, offered: &[Challenge], call: &Call<'_>) -> Option<AuthScheme> {
+    // A gateway may lead to a repository of another name.
+    let repository = repository_in(&call.url).filter(|_| !login.is_own()).unwrap_or(call.repository);
+    let bearer = offered.iter().find_map(|challenge| match challenge {
+        Challenge::Bearer { realm, service, scope } => {
+            let realm = call.url.join(realm).ok()?;
+            let own = if repository.is_empty() { Vec::new() } else { call.access.scopes(repository) };
+            let mut scopes: Vec<String> =
+                scope.iter().flat_map(|text| text.split_ascii_whitespace()).map(str::to_owned).collect();
+            // The registry's scope suffices for a pull, but may not cover the next steps of a push.
+            if scopes.is_empty() || call.access != Access::Pull {
+                let less = format!("repository:{repository}:");
+                scopes.retain(|scope| !scope.starts_with(&less));
+                scopes.extend(own);
+            }
+            scopes.sort_unstable();
+            scopes.dedup();
+            Some(AuthScheme::Token(TokenKey {
+                realm,
+                service: service.clone(),
+                scopes,
+                from_tls: call.url.scheme() == "https",
+            }))
+        }
+        Challenge::Basic => None,
+    });
+    bearer.or_else(|| {
+        let basic = offered.contains(&Challenge::Basic) && login.identity().basic().is_some();
+        basic.then_some(AuthScheme::Basic)
+    })
+}
+
+fn repository_in(url: &Url) -> Option<&str> {
+    let path = url.path().strip_prefix("/v2/")?;
+    let end = ["/blobs/", "/manifests/", "/referrers/", "/tags/"].iter().filter_map(|kind| path.rfind(kind)).max()?;
+    Some(&path[..end])
 }

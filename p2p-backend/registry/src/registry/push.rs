@@ -9,7 +9,7 @@
 //! whether to.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
@@ -18,8 +18,14 @@ use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use reqwest::{Request, Response, Url};
 
+use super::login::is_denial;
 use super::{Access, Call, Client, RegistryError, name};
 use crate::http::{Http, loggable};
+
+/// After the last byte the registry may still hash and store the blob.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The statuses with which registries close an upload.
+const CLOSED: [StatusCode; 4] = [StatusCode::CREATED, StatusCode::NO_CONTENT, StatusCode::ACCEPTED, StatusCode::OK];
 
 /// The result of a cross-repository blob mount.
 #[derive(Debug)]
@@ -121,9 +127,28 @@ impl Client {
         let kind = HeaderValue::try_from(media_type).map_err(|_| RegistryError::Name(media_type.to_owned()))?;
         call.headers.insert(CONTENT_TYPE, kind);
         call.body = Some(bytes);
-        let response = self.call(&call).await?;
-        let accepted = [StatusCode::CREATED, StatusCode::OK, StatusCode::ACCEPTED];
-        self.expect(&call.method, response, &accepted).await
+        self.exchange(&call, &[StatusCode::CREATED, StatusCode::OK, StatusCode::ACCEPTED]).await
+    }
+
+    /// Sends a request that can be repeated, and returns its final response if that has one of the `wanted` statuses.
+    async fn exchange(&self, call: &Call<'_>, wanted: &[StatusCode]) -> Result<Response, RegistryError> {
+        let response = Box::pin(self.call(call)).await?;
+        self.conclude(call, response, wanted).await
+    }
+
+    async fn conclude(
+        &self,
+        call: &Call<'_>,
+        first: Response,
+        wanted: &[StatusCode],
+    ) -> Result<Response, RegistryError> {
+        let response = self.follow(call, first).await?;
+        // A login page answers 200, and has stored nothing.
+        if call.method == Method::PUT && response.status() == StatusCode::OK && *response.url() != call.url {
+            let reason = "an upload to a page that does not confirm it: is a login page in between?";
+            return Err(RegistryError::Redirect { url: loggable(&call.url), reason });
+        }
+        self.expect(&call.method, response, wanted).await
     }
 
     async fn uploads(&self, repository: &str) -> Result<Url, RegistryError> {
@@ -134,8 +159,7 @@ impl Client {
         let mut call = Call::new(Method::POST, url, repository, access);
         call.headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         call.body = Some(Bytes::new());
-        let response = self.call(&call).await?;
-        self.expect(&call.method, response, &[StatusCode::ACCEPTED, StatusCode::CREATED]).await
+        self.exchange(&call, &[StatusCode::ACCEPTED, StatusCode::CREATED]).await
     }
 
     fn session(&self, repository: &str, access: Access, response: &Response) -> Result<Upload, RegistryError> {
@@ -166,9 +190,8 @@ impl Upload {
     /// transient, the session is lost.
     pub async fn resume(&mut self) -> Result<u64, RegistryError> {
         let call = Call::new(Method::GET, self.location.clone(), &self.repository, self.access.clone());
-        let response = self.client.call(&call).await?;
         let known = [StatusCode::NO_CONTENT, StatusCode::OK, StatusCode::ACCEPTED];
-        let response = self.client.expect(&call.method, response, &known).await?;
+        let response = self.client.exchange(&call, &known).await?;
         let range = response.headers().get(RANGE).and_then(|range| range.to_str().ok()).and_then(received_bytes);
         let reason = || "an upload status request without a valid `Range`".to_owned();
         let received_bytes =
@@ -183,6 +206,12 @@ impl Upload {
     /// Returns whether an upload that failed with `error` may be restarted from the beginning.
     pub fn may_restart(error: &RegistryError) -> bool {
         is_lost_session(error)
+    }
+
+    /// Returns whether a step that was `begun` then was denied, and there is a newer credential to continue with.
+    #[doc(hidden)]
+    pub async fn renew(&self, error: &RegistryError, begun: Instant) -> bool {
+        is_denial(error) && self.client.renew(&self.client.login_at(&self.location), begun).await
     }
 
     /// Sends a stream of bytes; only a stall times out, not a long transfer.
@@ -218,6 +247,69 @@ impl Upload {
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
     {
+        let mut call = self.step(Method::PATCH, length);
+        call.headers.extend(range.map(|range| (CONTENT_RANGE, range)));
+        let (response, sent) = self.send(&call, bytes).await?;
+        let accepted = [StatusCode::ACCEPTED, StatusCode::NO_CONTENT, StatusCode::CREATED];
+        let response = self.client.expect(&Method::PATCH, response, &accepted).await?;
+        self.sent += sent;
+        if response.headers().contains_key(LOCATION) {
+            self.location = next_location(&response)?;
+        }
+        Ok(())
+    }
+
+    /// Sends `rest` and closes the upload; the blob must match `digest`.
+    pub async fn finish(&self, digest: &str, rest: Bytes) -> Result<(), RegistryError> {
+        /// A large body goes in slices, so that it reports progress.
+        const SLICE: usize = 256 << 10;
+        let call = Call { body: Some(rest.clone()), ..self.last_step(digest, rest.len() as u64) };
+        if rest.len() <= SLICE {
+            return self.client.exchange(&call, &CLOSED).await.map(drop);
+        }
+        let slices: Vec<std::io::Result<Bytes>> = rest.chunks(SLICE).map(|slice| Ok(rest.slice_ref(slice))).collect();
+        let (response, _) = self.send(&call, futures::stream::iter(slices)).await?;
+        self.client.conclude(&call, response, &CLOSED).await.map(drop)
+    }
+
+    /// Like [`Self::finish`], with a stream of `length` bytes. As the only step, it is the protocol's monolithic upload.
+    pub async fn finish_with<S, E>(&self, digest: &str, length: u64, bytes: S) -> Result<(), RegistryError>
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
+    {
+        let (response, _) = self.send(&self.last_step(digest, length), bytes).await?;
+        self.client.expect(&Method::PUT, response, &CLOSED).await.map(drop)
+    }
+
+    /// Cancels the upload, so that the registry can free it at once.
+    pub async fn cancel(self) {
+        let call = Call::new(Method::DELETE, self.location.clone(), &self.repository, self.access.clone());
+        if let Err(error) = self.client.exchange(&call, &CLOSED).await {
+            tracing::debug!(%error, "an upload could not be cancelled; the registry will time it out");
+        }
+    }
+
+    fn step(&self, method: Method, length: Option<u64>) -> Call<'_> {
+        let mut call = Call::new(method, self.location.clone(), &self.repository, self.access.clone());
+        call.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        call.headers.extend(length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+        call
+    }
+
+    fn last_step(&self, digest: &str, length: u64) -> Call<'_> {
+        let mut call = self.step(Method::PUT, Some(length));
+        call.url.query_pairs_mut().append_pair("digest", digest);
+        call.patience = Some(STALL_TIMEOUT);
+        call
+    }
+
+    /// Sends `call` once, with `bytes` as its body. Also returns their number.
+    async fn send<S, E>(&self, call: &Call<'_>, bytes: S) -> Result<(Response, u64), RegistryError>
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
+    {
         let moved = Progress::default();
         let watched = moved.clone();
         // The client reports an error of the stream as a connection error, so it is recorded separately.
@@ -228,76 +320,14 @@ impl Upload {
             failing.get_or_init(|| error.to_string());
             error
         });
-        let body = reqwest::Body::wrap_stream(bytes);
-        let sending = self.send(Method::PATCH, self.location.clone(), length, range, body, &moved).await;
-        let response = match (sending, failed.get()) {
-            (Err(_), Some(reason)) => return Err(RegistryError::Source(reason.clone())),
-            (sending, _) => sending?,
-        };
-        let accepted = [StatusCode::ACCEPTED, StatusCode::NO_CONTENT, StatusCode::CREATED];
-        let response = self.client.expect(&Method::PATCH, response, &accepted).await?;
-        self.sent += moved.total();
-        if response.headers().contains_key(LOCATION) {
-            self.location = next_location(&response)?;
-        }
-        Ok(())
-    }
-
-    /// Sends `rest` and closes the upload; the blob must match `digest`.
-    pub async fn finish(&self, digest: &str, rest: Bytes) -> Result<(), RegistryError> {
-        let mut url = self.location.clone();
-        url.query_pairs_mut().append_pair("digest", digest);
-        let moved = Progress::default();
-        let length = rest.len() as u64;
-        let watched = moved.clone();
-        // In slices, so that a large body reports progress.
-        let slices = futures::stream::unfold(rest, move |mut rest| {
-            let watched = watched.clone();
-            async move {
-                let piece = rest.split_to(rest.len().min(256 << 10));
-                watched.add(piece.len());
-                (!piece.is_empty()).then_some((Ok::<_, std::io::Error>(piece), rest))
-            }
-        });
-        let body = if length == 0 { reqwest::Body::from(Bytes::new()) } else { reqwest::Body::wrap_stream(slices) };
-        let response = self.send(Method::PUT, url, Some(length), None, body, &moved).await?;
-        let accepted = [StatusCode::CREATED, StatusCode::NO_CONTENT, StatusCode::ACCEPTED, StatusCode::OK];
-        self.client.expect(&Method::PUT, response, &accepted).await?;
-        Ok(())
-    }
-
-    /// Cancels the upload, so that the registry can free it at once.
-    pub async fn cancel(self) {
-        let call = Call::new(Method::DELETE, self.location.clone(), &self.repository, self.access.clone());
-        if let Err(error) = self.client.call(&call).await {
-            tracing::debug!(%error, "an upload could not be cancelled; the registry will time it out");
-        }
-    }
-
-    async fn send(
-        &self,
-        method: Method,
-        url: Url,
-        length: Option<u64>,
-        range: Option<HeaderValue>,
-        body: reqwest::Body,
-        moved: &Progress,
-    ) -> Result<Response, RegistryError> {
         let client = &self.client;
-        let mut call = Call::new(method, url, &self.repository, self.access.clone());
-        let headers = &mut call.headers;
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        if let Some(length) = length {
-            headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
-        }
-        if let Some(range) = range {
-            headers.insert(CONTENT_RANGE, range);
-        }
-        let proof = client.proof(&call, false).await?;
-        let mut request = client.request(&call, proof.header());
-        *request.body_mut() = Some(body);
+        let mut request = client.request(call, client.authorization(call).await?.as_ref());
+        *request.body_mut() = Some(reqwest::Body::wrap_stream(bytes));
         client.0.traffic.count_request();
-        send_until_stalled(&client.0.http, request, moved).await
+        match (send_until_stalled(&client.0.http, request, &moved).await, failed.get()) {
+            (Err(_), Some(reason)) => Err(RegistryError::Source(reason.clone())),
+            (response, _) => Ok((response?, moved.total())),
+        }
     }
 }
 
@@ -316,10 +346,7 @@ impl Progress {
 }
 
 /// Sends a request with a long body, and fails when it makes no progress.
-///
-/// After the last byte the registry may still hash and store the blob, so the timeout is a minute.
 async fn send_until_stalled(http: &Http, request: Request, moved: &Progress) -> Result<Response, RegistryError> {
-    const STALL_TIMEOUT: Duration = Duration::from_secs(60);
     let host = crate::http::authority(request.url());
     let sending = http.send_within(request, Duration::from_secs(86_400));
     tokio::pin!(sending);

@@ -3,12 +3,12 @@
 //! Redirects are followed manually to protect the credential: `Authorization` and other headers meant for the registry
 //! go only to the same scheme, host and port.
 
-use http::StatusCode;
-use http::header::LOCATION;
-use reqwest::{Response, Url};
+use http::header::{CONTENT_TYPE, LOCATION};
+use http::{Method, StatusCode};
+use reqwest::{Request, Response, Url};
 
-use super::{Call, Client, RegistryError, base_url};
-use crate::http::loggable;
+use super::{Call, Client, RegistryError, Traffic, base_url};
+use crate::http::{Http, loggable};
 
 /// Redirects followed for one request; S3 in front of a CDN needs two, so ten is a loop.
 const MAX_HOPS: usize = 10;
@@ -20,11 +20,11 @@ impl Client {
     #[doc(hidden)]
     pub async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
         for _ in 0..MAX_HOPS {
-            if !is_redirect(response.status()) {
+            if !is_repeated(&call.method, response.status()) {
                 return Ok(response);
             }
             let next = self.next_hop(&response)?;
-            let hop = Call { url: next, body: None, ..call.clone() };
+            let hop = Call { url: next, ..call.clone() };
             let sending = Box::pin(self.call(&hop));
             response = if self.is_own(&hop.url) {
                 sending.await?
@@ -32,18 +32,18 @@ impl Client {
                 self.http().after_redirect(response, &hop.url, sending).await?
             };
         }
-        Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })
+        Err(too_many_hops(&call.url))
+    }
+
+    /// Sends a caller's request to the registry's token service, without the client's credential or headers.
+    #[doc(hidden)]
+    pub async fn relay_to_token_service(&self, request: Request) -> Result<Response, RegistryError> {
+        ask_token_service(self.http(), self.traffic(), &self.url("v2/").await?, request).await
     }
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
         let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
-        let location = response.headers().get(LOCATION).ok_or_else(|| wrong("without a `Location`"))?;
-        let location =
-            std::str::from_utf8(location.as_bytes()).map_err(|_| wrong("to a `Location` that is not UTF-8"))?;
-        let mut next = response.url().join(location).map_err(|_| wrong("to an invalid URL"))?;
-        if !matches!(next.scheme(), "http" | "https") || next.host().is_none() {
-            return Err(wrong("to a URL that is not HTTP"));
-        }
+        let mut next = location(response)?;
         if let Some(scheme) = &self.0.blob_url_scheme {
             next.set_scheme(scheme).map_err(|()| wrong("to where `blob_url_scheme` cannot be used"))?;
         }
@@ -54,6 +54,63 @@ impl Client {
         }
         Ok(next)
     }
+}
+
+/// Sends a request to a token service that `challenger` has named, and follows its redirects. Another origin gets none of its headers.
+/// A form may hold the password, so its redirect to another origin is the final response.
+pub(super) async fn ask_token_service(
+    http: &Http,
+    traffic: &Traffic,
+    challenger: &Url,
+    mut request: Request,
+) -> Result<Response, RegistryError> {
+    let send = |request: &Request| {
+        traffic.count_request();
+        let copy = request.try_clone().expect("a form is in memory");
+        Box::pin(http.send_for(Some(challenger), copy, http.timeouts().first_byte))
+    };
+    let mut response = send(&request).await?;
+    for _ in 0..MAX_HOPS {
+        if !is_redirect(response.status()) {
+            return Ok(response);
+        }
+        if response.status() == StatusCode::SEE_OTHER {
+            *request.method_mut() = Method::GET;
+            *request.body_mut() = None;
+            request.headers_mut().remove(CONTENT_TYPE);
+        }
+        let next = location(&response)?;
+        if next.origin() != request.url().origin() {
+            if request.body().is_some() {
+                return Ok(response);
+            }
+            request.headers_mut().clear();
+        }
+        *request.url_mut() = next.clone();
+        let sending = send(&request);
+        response = http.after_redirect(response, &next, sending).await?;
+    }
+    Err(too_many_hops(request.url()))
+}
+
+fn location(response: &Response) -> Result<Url, RegistryError> {
+    let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
+    let location = response.headers().get(LOCATION).ok_or_else(|| wrong("without a `Location`"))?;
+    let location = std::str::from_utf8(location.as_bytes()).map_err(|_| wrong("to a `Location` that is not UTF-8"))?;
+    let next = response.url().join(location).map_err(|_| wrong("to an invalid URL"))?;
+    if !matches!(next.scheme(), "http" | "https") || next.host().is_none() {
+        return Err(wrong("to a URL that is not HTTP"));
+    }
+    Ok(next)
+}
+
+fn too_many_hops(url: &Url) -> RegistryError {
+    RegistryError::Redirect { url: loggable(url), reason: "in a loop, or too often" }
+}
+
+/// Whether `status` asks for the same request at another URL. 303 asks for a GET, which cannot stand for a write.
+fn is_repeated(method: &Method, status: StatusCode) -> bool {
+    is_redirect(status) && (method.is_safe() || status != StatusCode::SEE_OTHER)
 }
 
 #[doc(hidden)]

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::endpoint::TokenHosts;
 use super::head::retry_after;
+use super::redirect::ask_token_service;
 use super::{Refusal, RegistryError, Traffic, secret};
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
@@ -96,6 +97,11 @@ impl Identity {
             hosts: TokenHosts::default(),
             state: Mutex::new(State { credential, ..State::default() }),
         }
+    }
+
+    /// Returns an identity with the same connections, and without the credential and tokens.
+    pub(super) fn anonymous(&self) -> Self {
+        Self::new(self.http.clone(), Credential::Anonymous, Arc::clone(&self.traffic), self.tls_only)
     }
 
     pub(super) fn replace(&self, credential: Credential) {
@@ -219,7 +225,7 @@ impl Identity {
             return Err(error);
         }
         let token = self.get(key, challenger, &credential).await?;
-        if error.status().is_some_and(|status| status.is_client_error()) {
+        if error.status().is_some_and(|status| status.is_client_error() || status.is_redirection()) {
             lock(&self.state).get_only.insert(key.realm.clone());
         }
         Ok(token)
@@ -236,9 +242,8 @@ impl Identity {
             headers.insert(AUTHORIZATION, secret(&basic)?);
         }
         *request.body_mut() = Some(form.into());
-        self.traffic.count_request();
         let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
-        let response = Box::pin(http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
+        let response = Box::pin(ask_token_service(&http, &self.traffic, challenger, request)).await?;
         self.read(Method::POST, response).await
     }
 
@@ -262,9 +267,8 @@ impl Identity {
         if let Some(basic) = credential.basic_header() {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
-        self.traffic.count_request();
         let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
-        let response = Box::pin(http.send_for(Some(challenger), request, self.http.timeouts().first_byte)).await?;
+        let response = Box::pin(ask_token_service(&http, &self.traffic, challenger, request)).await?;
         self.read(Method::GET, response).await
     }
 
