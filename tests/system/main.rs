@@ -10,5 +10,6 @@ mod monitoring;
 mod package;
 mod plain;
 mod promises;
+mod registries;
 mod runtime;
 mod usage;

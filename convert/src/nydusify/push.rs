@@ -1,27 +1,24 @@
 //! Uploads blobs and manifests to the target.
 
+mod strategy;
+
 use std::fs::File;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use nydus_registry::http::HttpError;
+use nydus_host::sync::lock;
 use nydus_registry::registry::{Client, Mounted, Reference, RegistryError, Upload};
 
+use self::strategy::{Obstacle, Strategy};
 use super::download;
 use super::location::{Location, blocking};
 use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
 use super::spool::{Tail, stream_range};
 use super::store::{Blobs, Store};
 use crate::oci::{Descriptor, Index, Manifest, names};
-
-/// The part sizes to try in turn when a registry or proxy rejects a request as too large. The last is the default limit of the strictest
-/// proxies.
-const PART_SIZES: [u64; 4] = [64 << 20, 16 << 20, 5 << 20, 1 << 20];
-/// The number of [`PART_SIZES`] that suit object stores with a minimum part of 5 MiB. Smaller parts are used only after a 413.
-const LARGE_PART_SIZES: usize = 3;
 
 /// The target of a push.
 #[derive(Debug, Clone)]
@@ -31,8 +28,8 @@ pub(super) struct Destination {
     pub(super) name: Reference,
     /// A repository of the same registry that may hold the blob already.
     pub(super) sibling: Option<String>,
-    /// The number of upload sizes that were rejected as too large.
-    pub(super) rejected_sizes: Arc<AtomicUsize>,
+    /// Shared by all layers, so that one refusal serves them all.
+    pub(super) strategy: Arc<Mutex<Strategy>>,
     /// Receives the data blobs instead of `location`.
     pub(super) store: Option<Store>,
 }
@@ -58,7 +55,19 @@ impl Destination {
         if let Location::Repository { client, .. } = &location {
             client.will_push();
         }
-        Self { location, name, sibling, rejected_sizes: Arc::default(), store: None }
+        Self { location, name, sibling, strategy: Arc::default(), store: None }
+    }
+
+    fn strategy(&self) -> Strategy {
+        *lock(&self.strategy)
+    }
+
+    /// Replaces the strategy, unless another layer has done so since it was `used`.
+    fn change_strategy(&self, used: Strategy, next: Strategy) {
+        let mut strategy = lock(&self.strategy);
+        if *strategy == used {
+            *strategy = next;
+        }
     }
 
     /// Returns the place of the data blobs.
@@ -113,7 +122,7 @@ impl Destination {
     pub(super) async fn begin(&self, mut tail: Tail) -> Option<EarlyUpload> {
         let Location::Repository { client, name } = &self.location else { return None };
         // An upload opened long before its first byte would look stalled.
-        if self.rejected_sizes.load(Ordering::Relaxed) > 0 || !tail.has_data().await {
+        if self.strategy() != Strategy::Stream || !tail.has_data().await {
             return None;
         }
         let mut upload = match client.start_upload(name).await {
@@ -180,49 +189,48 @@ impl Destination {
             }
         }
         loop {
-            let tried = self.rejected_sizes.load(Ordering::Relaxed);
-            let part = tried.checked_sub(1).map(|index| PART_SIZES[index]);
+            let strategy = self.strategy();
+            let begun = Instant::now();
             let outcome = match broken.take() {
                 Some(error) => Err(error),
-                None => self.attempt(client, repository, (digest, size), part, file, &mut session).await,
+                None => self.attempt(client, repository, (digest, size), strategy, file, &mut session).await,
             };
             let error = match outcome {
                 Ok(sent) => return Ok(sent),
                 Err(error) => error,
             };
-            let context = || format!("pushing blob {digest} to {}", self.location);
-            if error.status().is_some_and(|status| status.as_u16() == 413) {
-                if tried == PART_SIZES.len() {
-                    if let Some(upload) = session {
-                        upload.cancel().await;
-                    }
-                    return Err(error).with_context(|| {
-                        format!(
-                            "{}: the registry or its proxy rejects uploads of {} bytes; raise its limit \
-                             (client_max_body_size in nginx)",
-                            context(),
-                            PART_SIZES[tried - 1]
-                        )
-                    });
+            let length = size.saturating_sub(session.as_ref().map_or(0, Upload::sent)).min(strategy.limit());
+            let obstacle = Obstacle::of(&error, attempt > 0);
+            let next = obstacle.and_then(|obstacle| strategy.after(obstacle, length));
+            // Parts only get smaller, so those changes end by themselves.
+            if !matches!(next, Some(Strategy::Parts(_))) {
+                attempt += 1;
+            }
+            if attempt < MAX_ATTEMPTS {
+                if let Some(next) = next {
+                    tracing::warn!(digest, %error, "uploading the blob {next}");
+                    self.change_strategy(strategy, next);
+                    continue;
                 }
-                tracing::warn!(digest, %error, "uploading the blob in parts of {} bytes", PART_SIZES[tried]);
-                // Another layer may have lowered the part size already.
-                self.rejected_sizes.fetch_max(tried + 1, Ordering::Relaxed);
-                continue;
+                if let Some(upload) = &session
+                    && upload.renew(&error, begun).await
+                {
+                    tracing::info!(digest, %error, "continuing the upload with a new credential");
+                    continue;
+                }
             }
-            // A proxy may reject a large request by closing the connection, which loses its response.
-            if attempt > 0 && matches!(error, RegistryError::Http(HttpError::Broken { .. })) && tried < LARGE_PART_SIZES
-            {
-                tracing::warn!(digest, %error, "upload interrupted again; uploading the blob in parts of {} bytes", PART_SIZES[tried]);
-                self.rejected_sizes.fetch_max(tried + 1, Ordering::Relaxed);
-                continue;
-            }
-            attempt += 1;
-            if attempt >= MAX_ATTEMPTS || !(error.is_transient() || Upload::may_restart(&error)) {
+            if attempt >= MAX_ATTEMPTS || !Upload::may_restart(&error) {
                 if let Some(upload) = session {
                     upload.cancel().await;
                 }
-                return Err(error).with_context(context);
+                let mut context = format!("pushing blob {digest} to {}", self.location);
+                if obstacle == Some(Obstacle::TooLarge) {
+                    context += &format!(
+                        ": the registry or its proxy rejects uploads of {length} bytes; raise its limit \
+                         (client_max_body_size in nginx)"
+                    );
+                }
+                return Err(error).context(context);
             }
             tracing::warn!(digest, %error, attempt, "upload interrupted");
             tokio::time::sleep(retry_delay(attempt, error.retry_after())).await;
@@ -235,10 +243,13 @@ impl Destination {
         client: &Client,
         repository: &str,
         (digest, size): (&str, u64),
-        part: Option<u64>,
+        strategy: Strategy,
         file: &Arc<File>,
         session: &mut Option<Upload>,
     ) -> Result<bool, RegistryError> {
+        if let Some(upload) = session.take_if(|_| strategy == Strategy::Monolithic) {
+            upload.cancel().await;
+        }
         if let Some(mut upload) = session.take() {
             match upload.resume().await {
                 Ok(arrived) if arrived <= size => {
@@ -246,7 +257,7 @@ impl Destination {
                     *session = Some(upload);
                 }
                 Ok(_) => upload.cancel().await,
-                Err(error) if error.is_transient() && !matches!(error, RegistryError::Form { .. }) => {
+                Err(error) if may_resume_later(&error) => {
                     *session = Some(upload);
                     return Err(error);
                 }
@@ -269,11 +280,15 @@ impl Destination {
                 })
             }
         };
+        if strategy == Strategy::Monolithic {
+            upload.finish_with(digest, size, stream_range(Arc::clone(file), 0..size)).await?;
+            return Ok(true);
+        }
         while upload.sent() < size {
             let at = upload.sent();
-            let end = part.map_or(size, |part| size.min(at.saturating_add(part.max(upload.least_part()))));
+            let end = size.min(at.saturating_add(strategy.limit().max(upload.least_part())));
             let bytes = stream_range(Arc::clone(file), at..end);
-            // A monolithic upload needs no `Content-Range`.
+            // A whole blob needs no `Content-Range`.
             match (at, end) == (0, size) {
                 true => upload.stream(Some(size), bytes).await?,
                 false => upload.part(end - at, bytes).await?,
@@ -381,4 +396,11 @@ impl Destination {
             }
         }
     }
+}
+
+/// Whether a registry that has not told the state of an upload may yet do so.
+fn may_resume_later(error: &RegistryError) -> bool {
+    let is_unsupported =
+        matches!(error, RegistryError::Form { .. }) || error.status().is_some_and(|status| status == 501);
+    error.is_transient() && !is_unsupported
 }

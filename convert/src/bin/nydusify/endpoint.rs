@@ -1,14 +1,16 @@
 //! The source or target of a command: image reference, location and credentials.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use nydus_convert::nydusify::layout::Layout;
 use nydus_convert::nydusify::location::{Location, LocationError};
 use nydus_host::private;
+use nydus_host::sync::lock;
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
 use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
@@ -20,20 +22,34 @@ static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);
 /// The timeout for the first byte of a blob.
 static BLOB_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
+/// Why the last lookup of a credential failed, by registry.
+static FAILED_LOOKUPS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
 /// Sets [`BLOB_TIMEOUT`]; only the first call has an effect.
 pub(crate) fn set_blob_timeout(limit: Duration) {
     BLOB_TIMEOUT.get_or_init(|| limit);
 }
 
 /// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry may be public.
-pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
-    let name = registry.to_owned();
+pub(crate) async fn account(registry: &str) -> Credential {
+    look_up(registry.to_owned()).await.unwrap_or_default()
+}
+
+async fn look_up(registry: String) -> Option<Credential> {
+    let name = registry.clone();
     // Credential helpers are external programs and may block.
-    let found = tokio::task::spawn_blocking(move || Credential::from_docker_config(&name));
-    Ok(found.await.context("the task that reads Docker's configuration failed")?.unwrap_or_else(|error| {
-        tracing::warn!("{error}; accessing {registry} anonymously");
-        Credential::Anonymous
-    }))
+    let reason = match tokio::task::spawn_blocking(move || Credential::from_docker_config(&name)).await {
+        Ok(Ok(credential)) => {
+            lock(&FAILED_LOOKUPS).remove(&registry);
+            return Some(credential);
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => format!("the task that reads Docker's configuration failed: {error}"),
+    };
+    if lock(&FAILED_LOOKUPS).insert(registry.clone(), reason.clone()).is_none() {
+        tracing::warn!("{reason}; accessing {registry} without it");
+    }
+    None
 }
 
 /// The source or the target of a command.
@@ -70,7 +86,7 @@ impl Endpoint {
     }
 
     async fn repository(&self) -> anyhow::Result<Location> {
-        let credential = account(self.name.registry()).await?;
+        let credential = account(self.name.registry()).await;
         let options = ClientOptions {
             scheme: if self.plain_http { Scheme::Http } else { Scheme::Auto },
             tls: Tls { skip_verify: self.insecure, ..Tls::default() },
@@ -82,6 +98,9 @@ impl Endpoint {
         };
         let client = Client::for_reference(&self.name, options)
             .with_context(|| format!("creating the client for {}", self.name.registry()))?;
+        let name = self.name.clone();
+        // Docker Hub's login is not stored under the name of its host.
+        client.renew_with(move |host| look_up(if host == name.host() { name.registry().to_owned() } else { host }));
         if let Some(limit) = BLOB_TIMEOUT.get() {
             client.wait_for_whole_blobs(*limit);
         }
@@ -118,6 +137,9 @@ impl Endpoint {
             scope = challenge.map(|scope| format!(" with the scope `{scope}`")).unwrap_or_default();
         }
         let host = self.name.registry();
+        if let Some(reason) = lock(&FAILED_LOOKUPS).get(host) {
+            return Some(format!("{reason}; repair that, or run `docker login {host}`"));
+        }
         let account = match docker_config::account(host) {
             docker_config::Account::Nowhere => {
                 format!(
