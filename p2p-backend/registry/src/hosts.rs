@@ -36,7 +36,7 @@ pub struct Hosts {
 pub struct Host {
     /// What stands for `https://REGISTRY/v2`; none for the registry itself.
     pub root: Option<String>,
-    /// It is asked for content by digest.
+    /// Without this capability it is the last resort: containerd 1.6 to 2.1 fetch by digest from every host.
     pub pulls: bool,
     /// It is trusted to say what a tag names.
     pub resolves: bool,
@@ -75,6 +75,7 @@ impl Hosts {
         {
             hosts.pop();
         }
+        hosts.sort_by_key(|host| !host.pulls);
         // containerd needs no settings for a registry on this machine.
         if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
             for own in hosts.iter_mut().filter(|host| host.root.is_none()) {

@@ -98,7 +98,7 @@ pub(super) struct HostLink {
 
 impl HostLink {
     fn serves(&self, call: &Call<'_>) -> bool {
-        if call.path.contains("/sha256:") || call.repo.is_empty() { self.host.pulls } else { self.host.resolves }
+        self.host.resolves || call.repo.is_empty() || call.path.contains("/sha256:")
     }
 
     fn is_private(&self, repo: &str) -> bool {
@@ -164,7 +164,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
             }
             if !is_callers(host) {
                 tracing::debug!(host = host.link.name, %error, "asking the next host");
-                errors.extend(Some(error).filter(|error| !is_challenge(error)));
+                errors.extend(Some(error).filter(|error| host.host.pulls && !is_challenge(error)));
                 continue;
             }
         }
@@ -185,7 +185,8 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
 
 /// Returns the host that gets the `Authorization` of a repository's callers.
 pub(super) fn of_callers<'l>(link: &'l Link, repo: &str) -> &'l Link {
-    link.hosts.iter().find(|host| host.is_private(repo)).or(link.hosts.last()).map_or(link, |host| &host.link)
+    let mut hosts = link.hosts.iter().filter(|host| host.host.pulls);
+    hosts.clone().find(|host| host.is_private(repo)).or(hosts.next_back()).map_or(link, |host| &host.link)
 }
 
 fn is_challenge(error: &RegistryError) -> bool {

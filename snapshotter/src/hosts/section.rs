@@ -61,7 +61,7 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
     if !capabilities.is_empty() {
         let has = |wanted| capabilities.iter().any(|capability| capability.eq_ignore_ascii_case(wanted));
         host.pulls = has("pull");
-        host.resolves = has("resolve");
+        host.resolves = has("pull") && has("resolve");
     }
     for capability in capabilities {
         let is_known = ["pull", "resolve", "push", "referrers"].contains(&&*capability.to_ascii_lowercase());

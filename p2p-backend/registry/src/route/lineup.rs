@@ -107,11 +107,7 @@ impl Setup {
         let registry = &self.config.host;
         let is_mirror = |host: &Host| host.url().is_some_and(|url| self.mirror_at(&authority(&url)).is_some());
         let mut hosts = table.of(registry);
-        hosts.retain(|host| host.pulls && !is_mirror(host));
-        if hosts.is_empty() && self.config.mirrors.is_empty() {
-            // containerd cannot pull then, but the images that it has pulled are still read.
-            hosts.push(Host::default());
-        }
+        hosts.retain(|host| !is_mirror(host));
 
         let mut all = Vec::new();
         for host in &hosts {

@@ -28,7 +28,9 @@ async fn host(site: &Site, rng: &mut Rng) -> Result<(SiteHost, String, String)> 
     }
     let header = (rng.u8(..4) == 0).then_some("north");
     keys.extend(header.map(|value| format!("header = {{X-Site = {value:?}}}")));
-    let capabilities = rng.choice(["", "", "'pull', 'resolve'", "'pull'", "'resolve'"]).filter(|list| !list.is_empty());
+    let capabilities = rng
+        .choice(["", "", "", "", "'pull', 'resolve'", "'Resolve', 'pull'", "'pull'", "'pull'", "'resolve'"])
+        .filter(|list| !list.is_empty());
     keys.extend(capabilities.map(|list| format!("capabilities = [{list}]")));
     keys.retain(|_| rng.u8(..12) > 0);
 
@@ -72,9 +74,14 @@ async fn compare(site: &Site, seed: u64, has_mirror: bool) -> Result<bool> {
     site.read(&repository, 0).with_context(context)?;
     let is_mirrored = site.mirrored()? > before;
     println!("seed {seed}: read in {:?}, through the mirror: {is_mirrored}", began.elapsed());
-    let has_secrets =
-        content.contains("client =") || content.contains("header =") || content.matches(ACCOUNT).count() > 1;
+    let has_secrets = content.contains("client =")
+        || content.contains("header =")
+        || content.matches(ACCOUNT).count() > usize::from(!content.contains("['resolve']"));
     ensure!(has_secrets || is_mirrored == has_mirror, "{}\n{}", context(), site.node.nydusd_log());
+    if content.contains("['resolve']") {
+        // containerd asks such a host in its turn, although it lacks `pull`. Shoal prefers the others.
+        return Ok(true);
+    }
     for (host, is_allowed) in hosts.iter().zip(by_containerd) {
         ensure!(is_allowed || !host.take_contact(), "only Shoal has contacted {}; {}", host.url, context());
     }
