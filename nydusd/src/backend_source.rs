@@ -6,6 +6,7 @@
 //!
 //! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
 //! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
+//! Its `equivalents` are layers that can replace lost blobs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use nydus_registry::route::Alternative;
+use nydus_registry::route::{Alternative, Equivalent};
 use nydus_registry::{Config, Credential, CredentialSource, hosts};
 use serde::Deserialize;
 use serde_json::Value;
@@ -60,6 +61,8 @@ struct AlternativeEntry {
     backend: Config,
     blobs: Option<Vec<String>>,
     repository: Option<String>,
+    #[serde(default)]
+    equivalents: Vec<Equivalent>,
 }
 
 /// The latest responses for one image, by route and repository. A successor inherits them.
@@ -134,18 +137,12 @@ impl ImageClient {
     }
 
     async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
-        let listed: Vec<AlternativeEntry> = match self.get_with_retry("/alternatives", &[]).await {
-            Ok(list) => serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?,
+        match self.get_with_retry("/alternatives", &[]).await {
+            Ok(list) => alternatives(list, |repository| self.clone().credentials_of(repository)),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Vec::new(),
-            Err(error) => return Err(error.to_string()),
-        };
-        let alternatives = listed.into_iter().map(|AlternativeEntry { backend, blobs, repository }| {
-            let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
-            let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
-            Ok(Alternative::new(backend, blobs, repository.map(|repository| self.clone().credentials_of(repository))))
-        });
-        alternatives.collect()
+            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Vec::new()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     fn credentials_of(self: Arc<Self>, repository: String) -> CredentialSource {
@@ -164,8 +161,25 @@ impl ImageClient {
     }
 }
 
+/// Parses the list of alternatives, which the snapshotter also uses for its own reads.
+#[doc(hidden)]
+pub fn alternatives(
+    list: Value,
+    credentials_of: impl Fn(String) -> CredentialSource,
+) -> Result<Vec<Alternative>, String> {
+    let listed: Vec<AlternativeEntry> =
+        serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?;
+    let alternatives = listed.into_iter().map(|AlternativeEntry { backend, blobs, repository, equivalents }| {
+        let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
+        let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
+        Ok(Alternative::new(backend, blobs, repository.map(&credentials_of)).with_equivalents(equivalents))
+    });
+    alternatives.collect()
+}
+
 /// Extracts the credential from a backend section.
-fn credential(section: &Value) -> Result<Credential, String> {
+#[doc(hidden)]
+pub fn credential(section: &Value) -> Result<Credential, String> {
     let text = |key: &str| section["config"][key].as_str().map(str::trim).filter(|text| !text.is_empty());
     match (text("auth"), text("registry_token")) {
         (Some(auth), _) => Credential::from_auth(auth).map_err(|error| error.to_string()),

@@ -5,7 +5,9 @@
 mod counters;
 mod error;
 mod fetcher;
+mod layer;
 mod queue;
+mod recovery;
 mod request;
 mod source;
 mod stream;

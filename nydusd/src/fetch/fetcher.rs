@@ -13,6 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::error::ReadError;
 use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
+use super::recovery::Recovery;
 use super::source::Source;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
@@ -33,6 +34,7 @@ pub(crate) struct Fetcher {
     pub(crate) context: FetchContext,
     pub(crate) source: Arc<dyn Source>,
     pub(crate) queue: Arc<FetchQueue>,
+    pub(super) recovery: Arc<Recovery>,
     table: Table,
     cached: OnceCell<CachedBlob>,
     fetches_whole: AtomicBool,
@@ -61,6 +63,7 @@ impl Fetcher {
             context,
             source,
             queue,
+            recovery: Arc::default(),
             table,
             cached,
             fetches_whole: false.into(),
@@ -91,7 +94,23 @@ impl Fetcher {
 
     /// Fetches `chunks` for a waiting reader, and decodes them on the polling thread. Returns those that were not ready; the others are.
     pub(crate) async fn fetch_missing(self: &Arc<Self>, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
-        let (cached, mut fetched) = (self.cached().await?, ChunkBytes::new());
+        let cached = self.cached().await?;
+        // The blob is asked for even during a recovery: it may be back, and the other layer may be false.
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.fetch_from_blob(cached, chunks.clone()) => outcome,
+            Some(recovered) = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
+        };
+        let Err(error) = outcome else { return outcome };
+        self.recover_after(&error, cached, chunks, Urgency::Demand).await.ok_or(error)
+    }
+
+    async fn fetch_from_blob(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        chunks: Range<usize>,
+    ) -> Result<ChunkBytes, ReadError> {
+        let mut fetched = ChunkBytes::new();
         loop {
             let (signal, mut claims, mut inflight) = (DemandSignal::default(), Vec::new(), Vec::new());
             for at in chunks.clone() {
@@ -137,11 +156,17 @@ impl Fetcher {
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         let max = if self.queue.is_contended() { max.min(SMALL_REQUEST) } else { max };
-        let requests = stream::iter(cached.missing_groups(chunks, max)).map(|group| async move {
+        let requests = stream::iter(cached.missing_groups(chunks.clone(), max)).map(|group| async move {
             let permit = self.queue.admit(priority, cached.span_len(group.iter().copied())).await;
             self.prefetch_group(group, Some(permit)).await
         });
-        requests.buffer_unordered(MAX_CONCURRENT).try_collect().await
+        match requests.buffer_unordered(MAX_CONCURRENT).try_collect().await {
+            // No other prefetch is worth a whole layer.
+            Err(error) if priority == FetchPriority::Completion => {
+                self.recover_after(&error, cached, chunks, Urgency::Prefetch).await.map(drop).ok_or(error)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Fetches the missing ones of some adjacent chunks. They are claimed only here, so that no reader waits for a queued request.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use futures::future::BoxFuture;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
+use nydus_registry::route::EquivalentSource;
 use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
 
 use crate::cache::Scope;
@@ -20,6 +21,16 @@ pub(crate) trait Source: Debug + Send + Sync {
 
     /// Returns whether a mirror fetches a whole piece for any byte of it.
     fn fetches_whole_pieces(&self) -> bool;
+
+    /// Returns the known layers that may have the chunks of `blob`.
+    fn equivalents(&self, _blob: &BlobId) -> Vec<EquivalentSource> {
+        Vec::new()
+    }
+
+    /// Returns whether a host of the registry denies or lacks `blob`, and none confirms it.
+    fn is_refused<'r>(&'r self, _blob: &'r BlobId) -> BoxFuture<'r, bool> {
+        Box::pin(async { false })
+    }
 
     fn read<'r>(
         &'r self,
@@ -55,6 +66,14 @@ impl Source for Route {
 
     fn fetches_whole_pieces(&self) -> bool {
         self.fetches_whole_pieces()
+    }
+
+    fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
+        self.equivalents(blob)
+    }
+
+    fn is_refused<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
+        Box::pin(async { self.confirm(blob).await.is_err_and(|error| error.is_missing() || error.is_denied()) })
     }
 
     fn read<'r>(

@@ -16,6 +16,7 @@ mod host;
 mod lineup;
 mod manifests;
 mod priority;
+mod probe;
 mod profile;
 mod renewal;
 mod rounds;
@@ -39,6 +40,8 @@ use tokio::time::{Instant, timeout_at};
 
 pub use alternatives::Alternative;
 use alternatives::Alternatives;
+#[doc(hidden)]
+pub use alternatives::{Equivalent, EquivalentSource};
 pub use priority::Priority;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};

@@ -16,6 +16,7 @@ use futures::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
 use futures::stream::FuturesUnordered;
 use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
@@ -37,13 +38,57 @@ pub struct Alternative {
     config: Config,
     blobs: Option<Vec<BlobId>>,
     credentials: Option<CredentialSource>,
+    equivalents: Vec<Equivalent>,
+}
+
+/// A layer that is said to have the files of other blobs, at other offsets. Its reader must verify that.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Equivalent {
+    /// Its digest, in hex.
+    pub blob: String,
+    /// Its stored bytes.
+    pub size: u64,
+    /// The IDs of those blobs.
+    pub replaces: Vec<String>,
+}
+
+/// An [`Equivalent`] at one location.
+#[derive(Clone)]
+pub struct EquivalentSource {
+    /// What to read.
+    pub layer: Equivalent,
+    /// Whether it is not at the host of the route that lists it.
+    pub is_elsewhere: bool,
+    location: Arc<Other>,
+    listed_by: Route,
+}
+
+impl std::fmt::Debug for EquivalentSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EquivalentSource").field("layer", &self.layer).finish_non_exhaustive()
+    }
+}
+
+impl EquivalentSource {
+    /// Returns the route to its location, and to no other.
+    pub async fn route(&self) -> Result<Route, SourceError> {
+        let options = &self.listed_by.0.options;
+        self.location.route(options, Instant::now() + options.deadline).await.cloned()
+    }
 }
 
 impl Alternative {
     /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read from it, and after
     /// each refusal.
     pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
-        Self { config, blobs, credentials }
+        Self { config, blobs, credentials, equivalents: Vec::new() }
+    }
+
+    /// Adds the equivalent layers that the location holds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_equivalents(self, equivalents: Vec<Equivalent>) -> Self {
+        Self { equivalents, ..self }
     }
 }
 
@@ -59,6 +104,7 @@ pub(super) struct Alternatives {
 struct Known {
     /// Each location with the blobs that it holds.
     others: Vec<(Arc<Other>, Option<Vec<BlobId>>)>,
+    equivalents: Vec<(Arc<Other>, Equivalent)>,
     served: HashMap<BlobId, Place>,
     /// The first location to try for a blob that was not read yet.
     latest: Place,
@@ -133,12 +179,16 @@ impl Alternatives {
             Ok(found) => {
                 *last_lookup = Some(began);
                 let mut known = lock(&self.known);
-                let others = found.into_iter().map(|Alternative { config, blobs, credentials }| {
+                let mut layers = Vec::new();
+                let others = found.into_iter().map(|Alternative { config, blobs, credentials, equivalents }| {
                     let kept = known.others.iter().find(|(other, _)| other.config == config);
                     let fresh = || Arc::new(Other { config, credentials, route: OnceCell::new() });
-                    (kept.map_or_else(fresh, |(other, _)| other.clone()), blobs)
+                    let other = kept.map_or_else(fresh, |(other, _)| other.clone());
+                    layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
+                    (other, blobs)
                 });
                 known.others = others.collect();
+                known.equivalents = layers;
             }
             Err(why) => {
                 // Reads that waited for this lookup do not repeat it one after another.
@@ -169,8 +219,24 @@ impl Other {
 }
 
 impl Route {
+    /// Returns the equivalents of `blob` as of the last lookup, which every failed or stalled read makes.
+    #[doc(hidden)]
+    pub fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
+        let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
+        let known = lock(&alternatives.known);
+        let fitting = known.equivalents.iter().filter(|(_, layer)| layer.replaces.iter().any(|id| id == blob.as_str()));
+        let sources = fitting.map(|(location, layer)| EquivalentSource {
+            layer: layer.clone(),
+            is_elsewhere: !matches!(&location.config, Config::Registry(other) if self.host() == Some(&other.host)),
+            location: location.clone(),
+            listed_by: self.clone(),
+        });
+        sources.collect()
+    }
+
     /// Looks up the alternatives that hold `blob`.
-    pub(super) async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
+    #[doc(hidden)]
+    pub async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
         let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
         // The known ones are still worth trying.
         let _late = timeout_at(deadline, alternatives.look_up()).await;
