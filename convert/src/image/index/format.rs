@@ -124,8 +124,12 @@ impl Index {
         Digest(self.contents.diff_id)
     }
 
+    /// The other may describe the same tar in another gzip stream.
     pub(super) fn says_the_same(&self, other: &Self) -> bool {
-        self.contents == other.contents
+        let Contents { layer, size, diff_id, steps, chunks } = &self.contents;
+        let other = &other.contents;
+        (*layer != other.layer || *size == other.size)
+            && (diff_id, steps, chunks) == (&other.diff_id, &other.steps, &other.chunks)
     }
 
     /// Returns the layer's tree, whose files refer to blob 0, and that blob.
