@@ -30,6 +30,7 @@ use crate::status::SnapshotError;
 
 pub mod bootstrap;
 mod cache;
+mod equivalents;
 mod erofs;
 mod error;
 pub(crate) mod failures;
@@ -39,6 +40,7 @@ mod premount;
 mod process;
 mod recover;
 mod renewal;
+mod routes;
 mod sources;
 mod spawn;
 mod successor;

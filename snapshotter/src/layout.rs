@@ -124,6 +124,11 @@ impl Layout {
         self.root.join("erofs")
     }
 
+    /// The layers of the image for which a plain layer was skipped.
+    pub(crate) fn skipped_layers(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("layers.json")
+    }
+
     /// Exists while a snapshot has had no other lower file system than EROFS.
     pub(crate) fn erofs_mark(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("erofs")

@@ -32,7 +32,7 @@ mod storage;
 
 use database::Database;
 pub use record::{Ancestor, Frozen, Instance, Kind, Record, Stage};
-pub(crate) use sources::{Location, Repository};
+pub(crate) use sources::{LayerBlob, Location, Repository, Sharers};
 
 const SNAPSHOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshots");
 const NAMES: TableDefinition<'_, u64, &str> = TableDefinition::new("names");

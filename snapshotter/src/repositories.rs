@@ -7,6 +7,7 @@
 
 mod descriptions;
 mod listing;
+mod sharers;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use crate::auth::keychain::Keychain;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels;
-use crate::meta::{Kind, Location, Meta, Record, Repository};
+use crate::meta::{Kind, Location, Meta, Record, Repository, Sharers};
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
 pub(crate) use listing::{Listed, ScannedImage, Unlisted};
@@ -34,6 +35,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Followed by a host, it is the label that lists the repositories from which containerd has pulled some content.
+const PULLED_FROM: &str = "containerd.io/distribution.source.";
 
 /// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
@@ -103,6 +106,10 @@ type Outcome<T> = Result<T, Arc<ScanError>>;
 struct LazySnapshot {
     id: u64,
     chain: String,
+    /// The digest of the manifest that it was pulled with.
+    manifest: Option<String>,
+    /// None for a Nydus image.
+    sharers: Option<Sharers>,
     repositories: Vec<Repository>,
 }
 
@@ -259,7 +266,9 @@ impl Repositories {
             let containerd = self.containerd().await?;
             let snapshots = self.blocking(lazy_snapshots).await.map_err(ScanError::from)?;
             if !snapshots.is_empty() {
-                self.record(&containerd, snapshots, &*self.list(began).await?).await?;
+                let listing = self.list(began).await?;
+                self.record(&containerd, &snapshots, &listing).await?;
+                self.record_sharers(&containerd, &snapshots, &listing.images).await?;
             }
             self.warned.store(false, Ordering::Relaxed);
             Ok(containerd)
@@ -315,7 +324,7 @@ impl Repositories {
     async fn record(
         &self,
         containerd: &Containerd,
-        snapshots: Vec<LazySnapshot>,
+        snapshots: &[LazySnapshot],
         listing: &Listing,
     ) -> Result<(), ScanError> {
         let images = &listing.records;
@@ -349,9 +358,9 @@ impl Repositories {
         *self.layers.lock().expect("not poisoned") = layers;
 
         let mut changed = Vec::new();
-        for LazySnapshot { id, chain, repositories: before } in snapshots {
+        for LazySnapshot { id, chain, repositories: before, .. } in snapshots {
             let mut repositories = before.clone();
-            for (image, reference) in names.get(&chain).into_iter().flatten() {
+            for (image, reference) in names.get(chain).into_iter().flatten() {
                 let (name, secret) = (name_of(reference), self.keychain.find(reference));
                 if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
                     known.secret = secret.or(known.secret.take());
@@ -362,8 +371,8 @@ impl Repositories {
                     }
                 }
             }
-            if repositories != before {
-                changed.push((id, repositories));
+            if repositories != *before {
+                changed.push((*id, repositories));
             }
         }
         if !changed.is_empty() {
@@ -412,7 +421,8 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
         found.push(LazySnapshot {
             id: record.id,
             chain: chain_id(&name, &record).to_owned(),
-
+            manifest: record.labels.get(labels::MANIFEST_DIGEST).cloned(),
+            sharers: (content == labels::Content::Indexed).then(|| meta.sharers(record.id)).transpose()?,
             repositories: meta.repositories(record.id)?,
         });
     }
@@ -423,7 +433,7 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
 pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
     let registry = name.split('/').next().unwrap_or_default();
     let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
-    let label = labels.get(&format!("containerd.io/distribution.source.{}", host.trim_matches(['[', ']'])));
+    let label = labels.get(&format!("{PULLED_FROM}{}", host.trim_matches(['[', ']'])));
     label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
 }
 

@@ -13,8 +13,10 @@ mod imports;
 mod lower;
 pub mod mounts;
 pub mod overlay;
-pub(crate) mod plain;
+#[doc(hidden)]
+pub mod plain;
 pub mod plan;
+mod readability;
 mod skipping;
 mod walks;
 
@@ -67,6 +69,7 @@ struct Inner {
     /// The type of mounts on lazy images, if it is not `overlay`.
     helper: OnceLock<&'static str>,
     walks: Walks,
+    probes: readability::Probes,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
@@ -98,6 +101,7 @@ impl Snapshots {
             plain: OnceLock::new(),
             helper: OnceLock::new(),
             walks: Walks::default(),
+            probes: readability::Probes::default(),
             removal_lock: Mutex::default(),
             sync_remove: AtomicBool::new(false),
         };
@@ -150,6 +154,7 @@ impl Snapshots {
             }
         }
         let (Steps { skips, chain, needs_admission }, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
+        let probe = self.probe(&labels, &ancestors);
         for skip in skips {
             if let Some((target, skipped)) = self.skip(skip, &labels, ancestors.first()).await {
                 return Err(self.supply(target, key, parent, labels, skipped).await);
@@ -159,7 +164,7 @@ impl Snapshots {
             self.admit(&key, &parent, &ancestors).await?;
         }
         let served = match chain.image {
-            Some(image) => Some(self.serve(image, &ancestors, &layer, Use::New).await?),
+            Some(image) => Some(self.serve(image, &ancestors, &layer, Use::New(&labels)).await?),
             None => None,
         };
         let (served, lower) = served.unzip();
@@ -182,6 +187,9 @@ impl Snapshots {
                 }
                 made
             })?;
+            if let Some(probe) = probe {
+                inner.probes.keep(&key, probe);
+            }
             inner.daemons.containers_changed();
             inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
@@ -224,17 +232,20 @@ impl Snapshots {
     /// call.
     ///
     /// # Errors
-    /// See [`Meta::commit`].
+    /// If it has the bootstrap of an image that nydusd cannot read. See also [`Meta::commit`].
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
-        let record = self.blocking(move |inner| inner.meta.commit(&name, &key, &labels)).await?;
+        let record = self
+            .blocking(move |inner| inner.refuse_unreadable(&key).and_then(|()| inner.meta.commit(&name, &key, &labels)))
+            .await?;
         self.inner.daemons.containers_changed();
         if labels::content(&record.labels) == Content::Bootstrap {
             self.inner.daemons.mount_ahead(&record);
         }
         if let Some(plain) = self.inner.plain.get() {
+            plain.save_reason(&record).await;
             plain.index_unpacked(&record).await;
         }
         let snapshots = self.clone();
@@ -256,6 +267,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
+        drop(self.inner.probes.take(&key));
         let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.containers_changed();
         let content = labels::content(&record.labels);

@@ -1,6 +1,7 @@
 //! Plain images: shared from containerd's content store, lazy by the cluster's index, and lazy by a Nydus image beside them.
 
 mod detect;
+mod equivalents;
 mod index;
 mod sharing;
 

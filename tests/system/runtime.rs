@@ -5,7 +5,7 @@ mod cache;
 mod claims;
 mod complete;
 mod containerd;
-mod doctor;
+pub(crate) mod doctor;
 mod estargz;
 mod golden;
 mod hosts;

@@ -26,7 +26,8 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(super) struct Reported {
     limits: bool,
-    containers: HashMap<u64, u32>,
+    /// With each image's `complete_after`.
+    containers: HashMap<u64, (u32, Option<u32>)>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +39,11 @@ enum ReportError {
 }
 
 impl Daemons {
+    /// Returns after how long a use an image is fetched whole. Blocks.
+    pub(crate) fn complete_after(&self, image: u64) -> Result<Option<Duration>, SnapshotError> {
+        Ok(self.inner.complete_after(image)?.map(|seconds| Duration::from_secs(seconds.into())))
+    }
+
     /// Reports the new numbers of containers in the background.
     pub(crate) fn containers_changed(&self) {
         self.inner.unreported.send_replace(());
@@ -83,7 +89,13 @@ impl Inner {
     /// Follows the current template, which a mounted image may not have. Blocks.
     fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
         let labelled = self.meta.by_id(image)?.and_then(|record| template::complete_after(&record.labels)?.ok());
-        Ok(labelled.unwrap_or(self.template.extensions().complete_after))
+        let default = labelled.unwrap_or(self.template.extensions().complete_after);
+        let labels = self.meta.sharers(image)?.complete_after;
+        let time = |label: &Option<String>| {
+            label.as_deref().and_then(|text| template::parse_complete_after(text).ok()).unwrap_or(default)
+        };
+        // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
+        Ok(if labels.is_empty() { default } else { labels.iter().filter_map(time).min() })
     }
 
     /// Notes that a daemon serves an image, and reports its containers.
@@ -103,12 +115,17 @@ impl Inner {
     /// Keeps a daemon up to date. Never returns.
     pub(super) async fn keep_reporting(self: &Arc<Self>, daemon: &Daemon) {
         let mut unreported = self.unreported.subscribe();
+        let mut images = self.repositories.changes();
         let (mut delay, mut warned) = (RETRY_DELAYS.0, false);
         loop {
             match self.report_changes(daemon).await {
                 Ok(()) => {
                     (delay, warned) = (RETRY_DELAYS.0, false);
-                    unreported.changed().await.expect("`self` has the sender");
+                    let changed = tokio::select! {
+                        changed = unreported.changed() => changed,
+                        changed = images.changed() => changed,
+                    };
+                    changed.expect("`self` has the senders");
                 }
                 Err(error) => {
                     daemon.lock().reported = Reported::default();
@@ -127,23 +144,24 @@ impl Inner {
 
     async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
         let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
-        let count = move |inner: &Self| -> Result<Vec<(u64, u32)>, SnapshotError> {
+        let count = move |inner: &Self| -> Result<Vec<_>, SnapshotError> {
             let counts = inner.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
-            Ok(images.into_iter().zip(counts).collect())
+            images
+                .into_iter()
+                .zip(counts)
+                .map(|(image, count)| Ok((image, (count, inner.complete_after(image)?))))
+                .collect()
         };
         let mut changed = self.blocking(count).await?;
         // Noted before they are sent, so that a mount or a new process in the meantime has them sent again.
         let limits = {
             let super::State { mounted, reported, .. } = &mut *daemon.lock();
-            changed.retain(|(image, count)| reported.containers.insert(*image, *count) != Some(*count));
+            changed.retain(|(image, state)| reported.containers.insert(*image, *state) != Some(*state));
             reported.containers.retain(|image, _| mounted.contains_key(image));
             !std::mem::replace(&mut reported.limits, true)
         };
-        let describe = move |inner: &Self| -> Result<Vec<_>, SnapshotError> {
-            changed.into_iter().map(|(image, count)| Ok((image, count, inner.complete_after(image)?))).collect()
-        };
-        let changed = self.blocking(describe).await?.into_iter();
-        let changed: Vec<_> = changed.map(|(image, count, after)| (daemon.path_of(image), count, after)).collect();
+        let changed: Vec<_> =
+            changed.into_iter().map(|(image, (count, after))| (daemon.path_of(image), count, after)).collect();
         for request in requests(limits.then(|| self.cache_limits()), &changed) {
             match daemon.client().change_cache(&request).await {
                 // Upstream's nydusd and earlier releases do not evict.

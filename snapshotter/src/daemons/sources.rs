@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
+use nydus_registry::route::Equivalent;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 
@@ -68,12 +69,18 @@ impl Outlines {
     }
 }
 
-/// Another repository of an image.
-struct RemoteSource {
+/// A repository of an image.
+pub(super) struct RemoteSource {
     reference: Reference,
     secret: Option<PullSecret>,
     /// The eStargz layers that it shares; `None` if it has the whole image.
     blobs: Option<Vec<String>>,
+}
+
+impl RemoteSource {
+    pub(super) fn of(reference: Reference) -> Self {
+        Self { reference, secret: None, blobs: None }
+    }
 }
 
 impl Daemons {
@@ -104,7 +111,7 @@ impl Daemons {
     ) -> Result<Option<Value>> {
         let lookup = move |inner: &Inner| {
             let Some((_, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
-            let remote = inner.remotes(&record)?.into_iter().find(|remote| name_of(&remote.reference) == repository);
+            let remote = inner.remote(&record, &repository)?;
             remote.map(|remote| inner.next_credential(record.id, remote, refused)).transpose()
         };
         self.inner.blocking(lookup).await
@@ -120,27 +127,57 @@ impl Inner {
         self.repositories.refresh().await;
         self.blocking(move |inner| {
             let mut sections = Vec::new();
-            let blobs = inner.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
-            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::link(&inner.meta, &inner.layout, record.id, &blobs)?
-                && !blobs.is_empty()
-            {
-                // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
-                let blobs = match labels::reference(&record.labels) {
-                    Some(_) => bootstrap::with_chunk_digests(&inner.layout.upper(record.id), blobs)
-                        .map_err(|error| SnapshotError::Image(format!("{error:#}")))?,
-                    None => blobs,
-                };
-                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
-            }
-            for RemoteSource { reference, blobs, .. } in inner.trusted_remotes(&record)? {
+            let mut equivalents = inner.equivalents(&record)?;
+            sections.extend(inner.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
+            let mounted = inner
+                .meta
+                .instance(record.id)?
+                .map_or_else(|| labels::reference(&record.labels), |instance| instance.image?.parse().ok());
+            let mounted = mounted.as_ref().map(name_of).filter(|_| !inner.template.has_store());
+            for RemoteSource { reference, mut blobs, .. } in inner.trusted_remotes(&record)? {
+                let repository = Some(name_of(&reference));
+                let equivalents = equivalents.remove(&repository).unwrap_or_default();
+                if repository == mounted {
+                    if equivalents.is_empty() {
+                        continue;
+                    }
+                    blobs = Some(Vec::new());
+                } else if let Some(blobs) = &mut blobs {
+                    blobs.extend(equivalents.iter().map(|layer| layer.blob.clone()));
+                }
                 let mut template = inner.template_for(&reference);
                 template::remove_credential(&mut template);
-                let (config, repository) = (template.backend_table(), name_of(&reference));
-                sections.push(json!({"type": "registry", "config": config, "blobs": blobs, "repository": repository}));
+                sections.push(json!({
+                    "type": "registry",
+                    "config": template.backend_table(),
+                    "blobs": blobs,
+                    "repository": repository,
+                    "equivalents": equivalents,
+                }));
             }
             Ok(sections)
         })
         .await
+    }
+
+    /// Returns the section of containerd's content store, if that has blobs of the image, or some of these `equivalents`.
+    fn local_section(&self, record: &Record, mut equivalents: Vec<Equivalent>) -> Result<Option<Value>> {
+        let mut blobs = self.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
+        let wanted = Vec::from_iter(blobs.iter().chain(equivalents.iter().map(|layer| &layer.blob)).cloned());
+        let local = LocalBlobs::link(&self.meta, &self.layout, record.id, &wanted)?;
+        let Some(local) = local.filter(|local| !local.blobs.is_empty()) else { return Ok(None) };
+        blobs.retain(|blob| local.blobs.contains(blob));
+        equivalents.retain(|layer| local.blobs.contains(&layer.blob));
+        // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
+        if !blobs.is_empty() && labels::reference(&record.labels).is_some() {
+            blobs = bootstrap::with_chunk_digests(&self.layout.upper(record.id), blobs)
+                .map_err(|error| SnapshotError::Image(format!("{error:#}")))?;
+        }
+        Ok(Some(json!({"type": "localfs", "config": local.table, "blobs": blobs, "equivalents": equivalents})))
+    }
+
+    pub(super) fn remote(&self, record: &Record, repository: &str) -> Result<Option<RemoteSource>> {
+        Ok(self.remotes(record)?.into_iter().find(|remote| name_of(&remote.reference) == repository))
     }
 
     /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any other can hold a
@@ -156,10 +193,8 @@ impl Inner {
         Ok(remotes)
     }
 
-    /// Returns the repositories of an image, except the one that it is mounted with.
+    /// Returns the repositories of an image.
     fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
-        let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
-        let mounted = mounted.as_ref().map(name_of).filter(|_| !self.template.has_store());
         let mut layers = vec![record.clone()];
         let indexed = labels::content(&record.labels) == Content::Indexed;
         if indexed {
@@ -177,7 +212,7 @@ impl Inner {
                 if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
                     known.secret = known.secret.take().or(secret);
                     known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
-                } else if mounted.as_ref() != Some(&name) {
+                } else {
                     let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
                     remotes.push(RemoteSource {
                         reference: name.parse().map_err(invalid)?,
@@ -198,7 +233,7 @@ impl Inner {
 
     /// Picks a credential for the repository, in the same order as a mount. Starts over once all are rejected, because a registry may
     /// accept one again.
-    fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
+    pub(super) fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
         let RemoteSource { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
         let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();

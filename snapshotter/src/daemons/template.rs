@@ -68,8 +68,12 @@ pub struct ImageConfig {
 
 /// Parses the label that overrides `complete_after`; the error is its text.
 pub(super) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
-    let value = labels.get(labels::COMPLETE_AFTER)?.trim();
-    Some(if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) })
+    labels.get(labels::COMPLETE_AFTER).map(|value| parse_complete_after(value))
+}
+
+pub(super) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
+    let value = value.trim();
+    if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) }
 }
 
 /// Fills in `template` for the bootstrap snapshot `image`.

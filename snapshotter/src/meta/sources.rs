@@ -1,6 +1,7 @@
 //! Stores the image sources learned from containerd, which forgets a name that is removed or moved to another image, and may be down when a
 //! read needs it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use nydus_registry::registry::Reference;
@@ -11,6 +12,7 @@ use super::{Meta, NAMES, Record, Result, decode, encode};
 use crate::labels::{self, Labels, PullSecret};
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
+const SHARERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sharers");
 const CONTAINERD: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("containerd");
 const LOCATION: &str = "location";
 
@@ -50,6 +52,27 @@ mod secret {
     }
 }
 
+/// What the images that share an eStargz or skipped layer say about it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sharers {
+    /// For that layer and those below, from other manifests than the one that it was pulled with.
+    pub(crate) blobs: BTreeSet<LayerBlob>,
+    /// The label `shoal.complete-after` of each image that has no lazy layer above it.
+    pub(crate) complete_after: BTreeSet<Option<String>>,
+}
+
+/// The blob that a manifest names for a layer. Nothing has shown that it has the layer's diff ID.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LayerBlob {
+    /// The lowest layer has 0.
+    pub(crate) position: usize,
+    /// In hex.
+    pub(crate) digest: String,
+    pub(crate) size: u64,
+    /// From which the manifest was pulled; `None` if it was loaded or built here.
+    pub(crate) repository: Option<String>,
+}
+
 /// containerd's paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Location {
@@ -77,11 +100,33 @@ impl Meta {
 
     /// Replaces the repositories of the snapshots that still exist.
     pub(crate) fn set_repositories(&self, changed: &[(u64, Vec<Repository>)]) -> Result<()> {
+        self.replace_rows(REPOSITORIES, "an image's repositories", changed)
+    }
+
+    pub(crate) fn sharers(&self, id: u64) -> Result<Sharers> {
+        self.db.read(|txn| match txn.open_table(SHARERS)?.get(id)? {
+            Some(value) => decode("a layer's images", value.value()),
+            None => Ok(Sharers::default()),
+        })
+    }
+
+    /// Replaces the sharers of the snapshots that still exist.
+    pub(crate) fn set_sharers(&self, changed: &[(u64, Sharers)]) -> Result<()> {
+        self.replace_rows(SHARERS, "a layer's images", changed)
+    }
+
+    fn replace_rows(
+        &self,
+        table: TableDefinition<'_, u64, &'static [u8]>,
+        what: &str,
+        rows: &[(u64, impl Serialize)],
+    ) -> Result<()> {
         self.write(|txn| {
-            let (names, mut table) = (txn.open_table(NAMES)?, txn.open_table(REPOSITORIES)?);
-            for (id, repositories) in changed {
+            let names = txn.open_table(NAMES)?;
+            let mut table = txn.open_table(table)?;
+            for (id, row) in rows {
                 if names.get(id)?.is_some() {
-                    table.insert(id, encode("an image's repositories", repositories)?.as_slice())?;
+                    table.insert(id, encode(what, row)?.as_slice())?;
                 }
             }
             Ok(())
@@ -107,11 +152,14 @@ impl Meta {
 /// Creates the tables, and drops the rows of snapshots that were removed by a release without them.
 pub(super) fn open(txn: &WriteTransaction) -> Result<()> {
     txn.open_table(CONTAINERD)?;
-    let (names, mut table) = (txn.open_table(NAMES)?, txn.open_table(REPOSITORIES)?);
-    let ids = table.iter()?.map(|row| Ok(row?.0.value())).collect::<Result<Vec<u64>>>()?;
-    for id in ids {
-        if names.get(id)?.is_none() {
-            table.remove(id)?;
+    let names = txn.open_table(NAMES)?;
+    for table in [REPOSITORIES, SHARERS] {
+        let mut table = txn.open_table(table)?;
+        let ids = table.iter()?.map(|row| Ok(row?.0.value())).collect::<Result<Vec<u64>>>()?;
+        for id in ids {
+            if names.get(id)?.is_none() {
+                table.remove(id)?;
+            }
         }
     }
     Ok(())
@@ -119,5 +167,6 @@ pub(super) fn open(txn: &WriteTransaction) -> Result<()> {
 
 pub(super) fn forget(txn: &WriteTransaction, id: u64) -> Result<()> {
     txn.open_table(REPOSITORIES)?.remove(id)?;
+    txn.open_table(SHARERS)?.remove(id)?;
     Ok(())
 }

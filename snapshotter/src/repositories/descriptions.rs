@@ -1,8 +1,12 @@
 //! What the manifests of an image say about each of its layers.
 
+use std::sync::Arc;
+
 use nydus_rafs::Digest;
 use nydus_registry::image::{Configuration, Manifest};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{ScanError, chain, name_of};
 use crate::containerd::{Containerd, Target};
@@ -12,6 +16,17 @@ use crate::labels::{self, Content};
 const MAX_DOCUMENTS: usize = 256;
 /// The limit of layers of all its platforms together.
 const MAX_LAYERS: usize = 16_384;
+/// The label of an image that overrides `complete_after`.
+const COMPLETE_AFTER: &str = "shoal.complete-after";
+/// Bytes of its value.
+const MAX_LABEL: usize = 64;
+
+/// Parsed apart from the layers, which a malformed label must not hide.
+#[derive(Default, Deserialize)]
+struct Labelled {
+    #[serde(default)]
+    config: Value,
+}
 
 /// A layer of a manifest.
 #[derive(Debug, Clone)]
@@ -24,6 +39,9 @@ pub(crate) struct Description {
     pub(crate) content: Content,
     /// In hex.
     pub(crate) blob: Option<String>,
+    pub(crate) size: Option<u64>,
+    /// The label of its image.
+    pub(crate) complete_after: Option<Arc<str>>,
     pub(crate) toc: Option<Digest>,
     /// The repository that its annotations name. They become the snapshot's labels if the client sets none.
     pub(crate) named_repository: Option<String>,
@@ -35,10 +53,15 @@ pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec
     let mut waiting = vec![target.digest.clone()];
     for _ in 0..MAX_DOCUMENTS {
         let Some(digest) = waiting.pop() else { break };
-        let Manifest { manifests, config, layers } = document(containerd, target, &digest).await?;
+        let bytes = containerd.document(&target.namespace, &digest).await?;
+        let Manifest { manifests, config, layers } = parse(&digest, bytes.as_deref());
         waiting.extend(manifests.into_iter().map(|child| child.digest).filter(|digest| !digest.is_empty()));
         let Some(config) = config.filter(|config| !config.digest.is_empty()) else { continue };
-        let Configuration { rootfs } = document(containerd, target, &config.digest).await?;
+        let bytes = containerd.document(&target.namespace, &config.digest).await?;
+        let Configuration { rootfs } = parse(&config.digest, bytes.as_deref());
+        let Labelled { config } = parse(&config.digest, bytes.as_deref());
+        let complete_after =
+            config["Labels"][COMPLETE_AFTER].as_str().filter(|text| text.len() <= MAX_LABEL).map(Arc::from);
         let mut parent = None;
         for (layer, chain_id) in layers.into_iter().zip(chain(rootfs.diff_ids)).take(MAX_LAYERS - found.len()) {
             let mut annotations = layer.annotations;
@@ -49,6 +72,8 @@ pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec
                 chain_id,
                 content: labels::content(&annotations),
                 blob: labels::hex_of(&layer.digest),
+                size: layer.size,
+                complete_after: complete_after.clone(),
                 toc: labels::toc_digest(&annotations),
                 named_repository: labels::reference(&annotations).as_ref().map(name_of),
             });
@@ -58,14 +83,10 @@ pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec
 }
 
 /// Returns an empty document for content that is absent, or of another kind.
-async fn document<T: DeserializeOwned + Default>(
-    containerd: &Containerd,
-    target: &Target,
-    digest: &str,
-) -> Result<T, ScanError> {
-    let Some(bytes) = containerd.document(&target.namespace, digest).await? else { return Ok(T::default()) };
-    Ok(serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+fn parse<T: DeserializeOwned + Default>(digest: &str, bytes: Option<&[u8]>) -> T {
+    let Some(bytes) = bytes else { return T::default() };
+    serde_json::from_slice(bytes).unwrap_or_else(|error| {
         tracing::debug!(digest, %error, "skipping content that does not describe an image");
         T::default()
-    }))
+    })
 }

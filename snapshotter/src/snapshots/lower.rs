@@ -9,15 +9,18 @@ use std::{fs, io};
 use super::mounts::Chain;
 use super::{Inner, Owner, Result, Snapshots};
 use crate::daemons::Lower;
-use crate::labels::{self, Layer};
+use crate::labels::{self, Labels, Layer};
 use crate::meta::Record;
 use crate::status::SnapshotError;
 
 /// The snapshot that needs an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Use {
-    New,
-    Again { was_on_erofs: bool },
+pub(super) enum Use<'l> {
+    /// With its labels.
+    New(&'l Labels),
+    Again {
+        was_on_erofs: bool,
+    },
 }
 
 impl Snapshots {
@@ -27,15 +30,16 @@ impl Snapshots {
         image: u64,
         ancestors: &[Record],
         layer: &Layer,
-        purpose: Use,
+        purpose: Use<'_>,
     ) -> Result<(Owner, Lower)> {
         let (daemons, map) = (&self.inner.daemons, layer.id_map.as_ref());
         let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
         if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&record.labels)) {
+            let new = if let Use::New(labels) = purpose { Some(labels) } else { None };
             // The kernel parses no metadata that rests on another node's word.
-            may_use_erofs &= plain.is_proved(record, purpose == Use::New).await?;
-            if let Err(error) = plain.complete(record).await {
+            may_use_erofs &= plain.is_proved(record, new.is_some()).await?;
+            if let Err(error) = plain.complete(record, new).await {
                 return Err(self.unreadable_base(record, error).await);
             }
         }

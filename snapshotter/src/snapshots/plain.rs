@@ -10,6 +10,8 @@
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
 //! | `stack` | the files of a skipped layer, and its bootstrap if another image ends or goes on there |
 //! | `check` | compares a bootstrap that an image has brought along with the layers |
+//! | `copies` | finds a skipped layer among the sources of its images |
+//! | `reason` | says why an image is unpacked |
 //! | `builder` | runs `nydus-image index` |
 //! | `indexing`, `proof` | index the layers that this node has unpacked, and check the indexes of other nodes |
 //! | `sharing` | hands the images in containerd's content store to the mirror |
@@ -18,11 +20,13 @@
 mod builder;
 mod check;
 mod cluster;
+mod copies;
 mod detect;
 mod indexing;
 mod manifest;
 pub(crate) mod mirror;
 mod proof;
+mod reason;
 pub(crate) mod sharing;
 mod stack;
 
@@ -35,16 +39,18 @@ use futures::future::try_join_all;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::BlobId;
+use nydus_registry::registry::Reference;
 use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::estargz::Indexer;
-use crate::daemons::{Daemons, template};
-use crate::labels::{self, Labels};
+use crate::daemons::Daemons;
+use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 pub(super) use check::Verdict;
 use manifest::Pulled;
 use mirror::Mirror;
+pub use reason::{NotLazy, forecast};
 pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.
@@ -83,8 +89,10 @@ pub(crate) struct PlainImages {
 #[derive(Debug, Default)]
 struct Pull {
     staged: Option<Arc<Staged>>,
-    /// The layer that follows the last call's; none before the first.
-    next: Option<usize>,
+    /// The chain ID of the last call's layer.
+    last: Option<String>,
+    /// Until the first unpacked layer is committed.
+    unsaved: Option<NotLazy>,
 }
 
 /// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about another.
@@ -126,28 +134,67 @@ impl PlainImages {
 
     /// Returns the files and the position of the layer with these labels, if it is to be skipped. `parent` is the layer below.
     pub(super) async fn stage(&self, labels: &Labels, parent: Option<&Record>) -> Option<(Arc<Staged>, usize)> {
-        if self.options == Options::default() {
-            return None;
-        }
-        let digest = labels.get(labels::MANIFEST_DIGEST)?;
-        let pulled = self.pulled(labels).await;
-        let pulled =
-            pulled.inspect_err(|error| tracing::debug!(digest, error = text::report(&**error), "not lazy")).ok()?;
-        let key = (digest.clone(), labels::reference(labels)?.to_string());
+        // Only eStargz can be lazy without the manifest, and it reports its own failures.
+        let image = labels::reference(labels)?;
+        let key = pull_key(labels)?;
         let pull = {
             let mut pulls = lock(&self.pulls);
             let (called, pull) = pulls.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
             *called = Instant::now();
             pull.clone()
         };
-        let (mut pull, position) = (pull.lock().await, pulled.position);
-        if pull.next != Some(position) && pull.staged.as_ref().is_none_or(|staged| position >= staged.count) {
-            pull.staged = self.stage_image(&pulled, labels, parent).await.map(Arc::new);
+        let mut pull = pull.lock().await;
+        let last = std::mem::replace(&mut pull.last, labels.get(labels::TARGET).cloned());
+        let goes_on = last.is_some() && last.as_ref() == parent.and_then(|parent| parent.labels.get(labels::TARGET));
+        if goes_on && pull.staged.is_none() {
+            return None;
         }
-        pull.next = Some(position + 1);
-        let staged = pull.staged.take().filter(|staged| position < staged.count)?;
-        pull.staged = (position + 1 < staged.count).then(|| staged.clone());
-        Some((staged, position))
+        let reason = match self.stage_layer(&mut pull, labels, &image, parent).await {
+            Ok(staged) => return Some(staged),
+            Err(reason) => reason,
+        };
+        let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
+        let what =
+            if is_on_lazy { "the upper layers of an image are unpacked" } else { "a plain image is not read lazily" };
+        if matches!(reason, NotLazy::Failed(_)) {
+            tracing::warn!(%image, reason = reason.to_string(), "{what}");
+        } else {
+            tracing::info!(%image, reason = reason.to_string(), "{what}");
+        }
+        pull.unsaved = (!is_on_lazy && reason != NotLazy::Off).then_some(reason);
+        None
+    }
+
+    async fn stage_layer(
+        &self,
+        pull: &mut Pull,
+        labels: &Labels,
+        image: &Reference,
+        parent: Option<&Record>,
+    ) -> Result<(Arc<Staged>, usize), NotLazy> {
+        if self.options == Options::default() {
+            return Err(NotLazy::Off);
+        }
+        let pulled = self.pulled(labels).await?;
+        let staged = match pull.staged.take().filter(|staged| pulled.position < staged.count) {
+            Some(staged) => staged,
+            None => Arc::new(self.stage_image(&pulled, labels, image, parent).await?),
+        };
+        pull.staged = (pulled.position + 1 < staged.count).then(|| staged.clone());
+        Ok((staged, pulled.position))
+    }
+
+    /// Keeps the reason for which a layer that was just committed has been unpacked.
+    pub(super) async fn save_reason(&self, record: &Record) {
+        let Some(key) = pull_key(&record.labels) else { return };
+        let pull = lock(&self.pulls).get(&key).map(|(_, pull)| pull.clone());
+        // A commit must not wait for another pull of the image.
+        let Some(reason) = pull.and_then(|pull| pull.try_lock().ok()?.unsaved.take()) else { return };
+        let layout = self.layout.clone();
+        let id = record.id;
+        if let Err(error) = blocking(move || reason.save(&layout, id, &key.0)).await {
+            tracing::warn!(error = text::report(&*error), "cannot save why an image is unpacked");
+        }
     }
 
     async fn pulled(&self, labels: &Labels) -> Result<Pulled> {
@@ -157,32 +204,35 @@ impl PlainImages {
         blocking(move || Pulled::read(&store, &labels)).await
     }
 
-    async fn stage_image(&self, pulled: &Pulled, labels: &Labels, parent: Option<&Record>) -> Option<Staged> {
-        let (reference, began) = (labels::reference(labels)?, Instant::now());
-        let image = reference.to_string();
-        if lock(&self.unreachable).get(reference.registry()).is_some_and(|(_, times)| *times > 1) {
-            tracing::info!(image, "the image is unpacked: nydusd has just failed to reach its registry");
-            return None;
+    async fn stage_image(
+        &self,
+        pulled: &Pulled,
+        labels: &Labels,
+        image: &Reference,
+        parent: Option<&Record>,
+    ) -> Result<Staged, NotLazy> {
+        if lock(&self.unreachable).get(image.registry()).is_some_and(|(_, times)| *times > 1) {
+            return Err(NotLazy::Unreachable);
         }
-        let report = |source: &'static str, outcome: Result<Option<Staged>>| match outcome {
-            Ok(staged) => staged.inspect(|staged| {
-                let (layers, took) = (staged.count - pulled.position, began.elapsed());
-                tracing::info!(image, source, layers, ?took, "layers of a plain image are read lazily");
-            }),
-            Err(error) => {
-                if let Some(SourceError::Deadline { .. }) = error.downcast_ref() {
-                    let mut unreachable = lock(&self.unreachable);
-                    let times = unreachable.get(reference.registry()).map_or(0, |(_, times)| *times);
-                    unreachable.insert(reference.registry().to_owned(), (Instant::now(), times + 1));
-                }
-                tracing::warn!(image, source, error = text::report(&*error), "a plain image is not read lazily");
-                None
+        let began = Instant::now();
+        let reason = |error: anyhow::Error| {
+            if let Some(SourceError::Deadline { .. }) = error.downcast_ref() {
+                let mut unreachable = lock(&self.unreachable);
+                let times = unreachable.get(image.registry()).map_or(0, |(_, times)| *times);
+                unreachable.insert(image.registry().to_owned(), (Instant::now(), times + 1));
+            }
+            NotLazy::from(error)
+        };
+        let (source, staged) = match self.stage_detected(pulled, labels, image, parent).await.map_err(reason) {
+            Ok(Some(staged)) => ("its Nydus image", staged),
+            detected => {
+                let indexed = self.stage_indexed(pulled, labels, image).await.map_err(reason);
+                ("the cluster's index", indexed.map_err(|reason| detected.err().unwrap_or(reason))?)
             }
         };
-        match report("its Nydus image", self.stage_detected(pulled, labels, &reference, parent).await) {
-            None => report("the cluster's index", self.stage_indexed(pulled, labels).await),
-            staged => staged,
-        }
+        let layers = staged.count - pulled.position;
+        tracing::info!(image = image.to_string(), source, layers, took = ?began.elapsed(), "layers of a plain image are read lazily");
+        Ok(staged)
     }
 
     fn forget_old(&self) {
@@ -191,20 +241,18 @@ impl PlainImages {
         lock(&self.unreachable).retain(|_, (since, _)| since.elapsed() < UNREACHABLE);
     }
 
-    /// Opens the route that nydusd has for an image with these labels. `mounted` is its snapshot, whose credential is kept.
-    async fn route(&self, labels: &Labels, mounted: Option<u64>, deadline: Duration) -> Result<Route> {
-        let (tools, labels, meta, layout) =
-            (self.tools.clone(), labels.clone(), self.meta.clone(), self.layout.clone());
-        let config = blocking(move || {
-            let instance = mounted.map(|id| meta.instance(id)).transpose()?.flatten();
-            let earlier = instance.map(|instance| layout.image_config(&instance.daemon, instance.id));
-            let Indexer { template, work_dir, skip_verify, keychain, .. } = tools;
-            let filled = template::fill(template, 0, &labels, &work_dir, skip_verify, &keychain, earlier.as_deref())?;
-            Ok(nydusd::config::parse_any(&filled.text)?.config)
-        });
-        let options = RouteOptions { deadline, prefetch_deadline: deadline, ..RouteOptions::default() };
-        Ok(Route::to(&config.await?.backend, options)?)
+    /// Opens the route that nydusd will have for an image with these labels.
+    async fn route(&self, labels: &Labels, deadline: Duration) -> Result<Route> {
+        self.daemons.route_for_pull(labels, within(deadline)).await
     }
+}
+
+fn within(deadline: Duration) -> RouteOptions {
+    RouteOptions { deadline, prefetch_deadline: deadline, ..RouteOptions::default() }
+}
+
+fn pull_key(labels: &Labels) -> Option<PullKey> {
+    Some((labels.get(labels::MANIFEST_DIGEST)?.clone(), labels::reference(labels)?.to_string()))
 }
 
 /// Fails unless nydusd will be able to read all `blobs`, and in ranges: containerd's credentials and CAs do not reach it.

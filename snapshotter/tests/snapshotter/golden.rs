@@ -1,5 +1,6 @@
 //! The golden image from the repository's upstream fixtures, and a pull of it as containerd performs it.
 
+use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -84,6 +85,19 @@ pub(crate) async fn pull(fixture: &mut Fixture, golden: &Golden, namespace: &str
 
 /// Pulls the golden image with additional labels on every layer.
 pub(crate) async fn pull_as(fixture: &mut Fixture, golden: &Golden, namespace: &str, extra: &[(&str, &str)]) -> String {
+    let (key, boot) = unpack_as(fixture, golden, namespace, extra).await;
+    let name = format!("{namespace}/sha256:top");
+    fixture.commit(&name, &key, boot).await.expect("committed");
+    name
+}
+
+/// The same up to the commit of the bootstrap; returns its key and labels.
+pub(crate) async fn unpack_as(
+    fixture: &mut Fixture,
+    golden: &Golden,
+    namespace: &str,
+    extra: &[(&str, &str)],
+) -> (String, HashMap<String, String>) {
     let mut parent = String::new();
     for (number, blob) in LAYERS.iter().enumerate() {
         let target = format!("sha256:chain{number}");
@@ -107,9 +121,7 @@ pub(crate) async fn pull_as(fixture: &mut Fixture, golden: &Golden, namespace: &
     fs::create_dir(at.path().join("image")).expect("made");
     fs::copy(golden.image().join("bootstrap"), at.path().join("image/image.boot")).expect("copied");
     drop(at);
-    let name = format!("{namespace}/sha256:top");
-    fixture.commit(&name, &key, boot).await.expect("committed");
-    name
+    (key, boot)
 }
 
 /// Starts a snapshotter for the golden image, or skips the test.

@@ -12,5 +12,6 @@ mod kubernetes;
 mod nerdctl;
 #[path = "../../../tests/harness/procfs.rs"]
 mod procfs;
+mod readability;
 mod renewal;
 mod unusual_clients;

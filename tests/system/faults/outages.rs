@@ -317,7 +317,13 @@ async fn untrusted_ca_error_names_registry() -> Result<()> {
     let mut setup = fixture.setup();
     setup.private = setup.private.map(|private| Private { lazy_ca: other.ca(), ..private });
     let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
-    let cri = fixture.pull(&node).await?;
+    let cri = match fixture.pull(&node).await.map_err(|error| format!("{error:#}")) {
+        // The pull does not wait for its probe, so either may end first.
+        Err(refusal) if refusal.contains("nydusd cannot read") && refusal.contains("certificate") => {
+            return Ok(());
+        }
+        pulled => pulled.map_err(anyhow::Error::msg)?,
+    };
     let tokens = fixture.proxy.counters.tokens.load(Ordering::Relaxed);
     let started = idle(&cri, "never", &fixture).await;
     ensure!(started.is_err(), "a container runs from an untrusted registry");

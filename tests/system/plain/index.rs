@@ -10,13 +10,14 @@ use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use serde_json::Value;
 
 use super::*;
+use crate::runtime::doctor::doctor;
 
-const KEY: &str = "enable_cluster_index";
+pub(super) const KEY: &str = "enable_cluster_index";
 const INDEXED: &str = "layer indexed for the cluster";
-const PROVED: &str = "the index of an image matches its layers";
+pub(super) const PROVED: &str = "the index of an image matches its layers";
 
 /// Waits until a node's mirror has a copy of a document about each layer: a busy machine may take longer than a pull waits.
-fn await_claims(node: &Node, layers: &[Layer]) -> Result<Vec<Value>> {
+pub(super) fn await_claims(node: &Node, layers: &[Layer]) -> Result<Vec<Value>> {
     let asked = json!({"layers": layers.iter().map(digest).collect::<Vec<_>>(), "is_urgent": false}).to_string();
     let mut claims = Vec::new();
     until(node, || {
@@ -27,7 +28,7 @@ fn await_claims(node: &Node, layers: &[Layer]) -> Result<Vec<Value>> {
 }
 
 /// Pulls an image, and checks that its top layer is skipped.
-async fn pull_lazily(node: &Node, image: &str, top: &Layer) -> Result<()> {
+pub(super) async fn pull_lazily(node: &Node, image: &str, top: &Layer) -> Result<()> {
     node.cri().await?.pull_as(image, USER, PASSWORD).await?;
     ensure!(!has(node, top)?, "{image} was downloaded:\n{}\n{}", node.snapshotter.log(), node.mirror.log());
     Ok(())
@@ -72,6 +73,14 @@ async fn second_node_is_lazy_and_proves_index() -> Result<()> {
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
     let size: u64 = layers.iter().map(|layer| layer.gzip.len() as u64).sum();
     ensure!(site.link.traffic().bytes < size + size / 20, "{:?} for {size}", site.link.traffic());
+
+    let reason = format!("no node has offered an index of its layer sha256:{}", digest(&layers[0]));
+    let log = first.snapshotter.log();
+    ensure!(log.matches("not read lazily").count() == 1 && log.contains(&reason), "{log}");
+    for (node, expected) in [(&first, &*reason), (&second, "loads lazily (by the cluster's layer indexes)")] {
+        let report = doctor(node, Some(&image))?;
+        ensure!(report.contains(expected), "{report}");
+    }
     Ok(())
 }
 

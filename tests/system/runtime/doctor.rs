@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, UnixListener};
 
 const KEYCHAIN: (&str, &str, &str) = ("snapshotter.toml", "", "[remote.auth]\nenable_cri_keychain = true");
 
-fn doctor(node: &Node, image: Option<&str>) -> Result<String> {
+pub(crate) fn doctor(node: &Node, image: Option<&str>) -> Result<String> {
     report(Command::new(bin("shoal-node")?), node, image)
 }
 
@@ -125,6 +125,7 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     );
     let report = doctor(node, Some(&format!("{}/app:nydus", open.host)))?;
     ensure!(report.contains("loads lazily") && report.contains("not through the mirror"), "{report}");
+    ensure!(!report.contains("Bad Gateway"), "{report}");
     for (image, problem, fix) in [
         (name("plain"), "neither a Nydus nor", "nydusify convert"),
         (name("both"), "takes the original", "--merge-platform"),
@@ -138,11 +139,12 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     let (snapshotter, template) = ("snapshotter.toml", "nydusd-config.json");
     let (estargz, behind) = (name("estargz"), |proxy: &BasicAuthProxy| format!("{}/app:nydus", proxy.host));
     let only_tls = (template, r#""http","skip_verify":true"#, r#""https""#);
+    let absent = format!("127.0.0.1:{}/app:nydus", nydus_tests::process::free_port()?);
     for (image, edit, problem, fix) in [
         (&estargz, (snapshotter, "", "[experimental]\nenable_stargz = false"), "turned off", "enable_stargz = true"),
         (&estargz, (snapshotter, "[daemon]", "[daemon]\nnydusimage_path = '/absent'"), "is missing", "nydusimage_path"),
         (&estargz, (template, "\"scheme\"", "\"ca_cert_files\":[\"p2p.toml\"],\"scheme\""), "p2p.toml", "correct"),
-        (&behind(&open), only_tls, "cannot read", "ca_cert_files or scheme"),
+        (&absent, only_tls, "cannot read", "ca_cert_files or scheme"),
         (&behind(&private), KEYCHAIN, "401", "start a pod of it"),
     ] {
         ensure_found(&broken_for(node, Some(image), &[edit])?, "image", problem, fix)?;

@@ -13,6 +13,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{ChildStdin, Command};
 
 use super::PlainImages;
+use super::copies::LayerCopy;
 use super::stack::{Layer, index_in};
 use crate::snapshots::estargz::{IndexError, error_summary};
 
@@ -25,7 +26,7 @@ const CONCURRENT: usize = 2;
 pub(super) enum Input<'a> {
     File(std::fs::File),
     /// With [`Urgency::Prefetch`], as for a file, the child has idle priority.
-    Blob(&'a Route, &'a Layer, Urgency),
+    Blob(&'a LayerCopy, Urgency),
 }
 
 /// The output of `nydus-image index build`.
@@ -61,9 +62,7 @@ impl PlainImages {
         command.args((!matches!(input, Input::Blob(.., Urgency::Demand))).then_some("--idle"));
         let printed = match input {
             Input::File(file) => run(command.stdin(file), &[]).await?,
-            Input::Blob(route, layer, urgency) => {
-                run(&mut command, &[(route, &layer.digest, layer.size, urgency)]).await?
-            }
+            Input::Blob(copy, urgency) => run(&mut command, &[(&copy.route, &copy.digest, copy.size, urgency)]).await?,
         };
         Ok(serde_json::from_slice(&printed)?)
     }

@@ -5,26 +5,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
+use futures::future::join_all;
 use nydus_host::{input, private, text};
 use nydus_registry::{Route, Urgency};
 use serde::{Deserialize, Serialize};
 
+use super::copies::LayerCopy;
 use super::manifest::hex;
 use super::stack::{READ_TIMEOUT, layers_of};
-use super::{PlainImages, blocking};
+use super::{PlainImages, blocking, within};
 use crate::daemons::bootstrap;
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::repositories::name_of;
 use crate::status::SnapshotError;
 
 const CHECKED: &str = "checked.json";
 /// How long a container waits. kubelet gives up after two minutes, and would not show the reason.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// For finding out whether a repository still has a layer.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -68,25 +67,10 @@ impl PlainImages {
         let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
         let image = record.labels.get(labels::IMAGE_REF).cloned();
         tracing::info!(chain_id, image, why, "checking a skipped layer against its diff ID");
-        let first = labels::reference(&record.labels).as_ref().map(name_of);
+        let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
         let own = self.clone();
         let blobs = blocking(move || blobs_of(&own.meta, &own.layout, record)).await?;
-        let mut compared = self.compare_from(None, &blobs, id, &chain_id).await;
-        // A repository that sends other bytes must not block the images of the others.
-        let meta = self.meta.clone();
-        let mut others = blocking(move || Ok(meta.repositories(id)?)).await?;
-        others.retain(|other| Some(&other.name) != first.as_ref());
-        for repository in others {
-            let Err(error) = &compared else { break };
-            tracing::info!(
-                chain_id,
-                error = text::report(&**error),
-                next = repository.name,
-                "trying another repository"
-            );
-            compared = self.compare_from(Some(&repository.into_labels()), &blobs, id, &chain_id).await.or(compared);
-        }
-        let difference = compared?;
+        let difference = self.compare_any_copies(&route, &blobs, id, &chain_id).await?;
         let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
         let path = Verdict::path(&self.layout, id);
         let json = serde_json::to_vec(&verdict)?;
@@ -94,57 +78,53 @@ impl PlainImages {
         Ok(verdict)
     }
 
-    /// Returns the first difference between `blobs` and the snapshot `id`. They are read from `repository`, or else each from its own.
-    async fn compare_from(
+    /// Returns the first difference between the layers `blobs` and the snapshot `id`.
+    async fn compare_any_copies(
         &self,
-        repository: Option<&labels::Labels>,
-        blobs: &[(Record, String)],
+        route: &Route,
+        blobs: &[String],
         id: u64,
         chain_id: &str,
     ) -> Result<Option<String>> {
-        let mut layers = Vec::new();
-        for (snapshot, blob) in blobs {
-            let (route, size) = match repository {
-                Some(repository) => self.open_blob(repository, None, blob).await?,
-                None => self.locate(snapshot, blob).await?,
-            };
-            layers.push((route, blob.as_str(), size));
+        let bootstrap = &self.layout.upper(id).join(bootstrap::PATH);
+        let compare = |copies: Vec<LayerCopy>| async move {
+            let layers =
+                Vec::from_iter(copies.iter().map(|copy| (&copy.route, &*copy.digest, copy.size, Urgency::Demand)));
+            match self.compare(&layers, chain_id, bootstrap).await? {
+                // A false equivalent must not condemn the layer.
+                Some(difference) if copies.iter().map(|copy| &copy.digest).ne(blobs) => {
+                    bail!("it differs from the layers of another image: {difference}")
+                }
+                difference => Ok(difference),
+            }
+        };
+        let own = join_all(Vec::from_iter(blobs.iter().map(|blob| LayerCopy::at(route.clone(), blob.clone())))).await;
+        let mut candidates = Vec::from_iter(own.iter().map(|copy| Vec::from_iter(copy.iter().cloned())));
+        let (mut outcome, tried) = match own.into_iter().collect() {
+            Ok(copies) => (compare(copies).await, 1),
+            Err(error) => (Err(error), 0),
+        };
+        if outcome.is_ok() {
+            return outcome;
         }
-        let blobs = Vec::from_iter(layers.iter().map(|(route, blob, size)| (route, *blob, *size, Urgency::Demand)));
-        self.compare(&blobs, chain_id, &self.layout.upper(id).join(bootstrap::PATH)).await
-    }
-
-    /// Returns the route and size of a blob in the first of a snapshot's repositories that has it.
-    async fn locate(&self, snapshot: &Record, blob: &str) -> Result<(Route, u64)> {
-        let id = snapshot.id;
-        let meta = self.meta.clone();
-        let others = blocking(move || Ok(meta.repositories(id)?)).await?;
-        let mut found = self.open_blob(&snapshot.labels, Some(id), blob).await;
-        for repository in others {
-            let Err(error) = &found else { break };
-            tracing::debug!(blob, error = text::report(&**error), "trying another repository");
-            found = self.open_blob(&repository.into_labels(), None, blob).await;
+        for (copies, blob) in candidates.iter_mut().zip(blobs) {
+            copies.extend(LayerCopy::others(route, blob).await?);
         }
-        found
-    }
-
-    async fn open_blob(&self, labels: &labels::Labels, mounted: Option<u64>, blob: &str) -> Result<(Route, u64)> {
-        let route = self.route(labels, mounted, READ_TIMEOUT).await?;
-        let size = tokio::time::timeout(LOOKUP_TIMEOUT, route.size(&blob.parse()?)).await;
-        let size = size.with_context(|| format!("{} has not answered in time", route.place()))??;
-        Ok((route, size))
+        for attempt in tried..candidates.iter().map(Vec::len).max().unwrap_or(0) {
+            let copies = candidates.iter().map(|copies| copies.get(attempt).or(copies.first()).cloned()).collect();
+            let (Err(error), Some(copies)) = (&outcome, copies) else { break };
+            tracing::info!(chain_id, error = text::report(&**error), "trying other sources");
+            outcome = compare(copies).await.or(outcome);
+        }
+        outcome
     }
 }
 
-/// Returns the blobs of the layers up to a snapshot's, lowest first, each with the snapshot that knows its repositories. Blocks.
-fn blobs_of(meta: &Meta, layout: &Layout, record: Record) -> Result<Vec<(Record, String)>> {
+/// Returns the blobs of the layers up to a snapshot's, lowest first. Blocks.
+fn blobs_of(meta: &Meta, layout: &Layout, record: Record) -> Result<Vec<String>> {
     if labels::is_skipped(&record.labels) {
-        return Ok(layers_of(layout, &record)?.into_iter().map(|layer| (record.clone(), layer.digest)).collect());
+        return Ok(layers_of(layout, &record)?.into_iter().map(|layer| layer.digest).collect());
     }
     let below = meta.ancestors(&record.parent)?.into_iter().rev().map(|(_, below)| below);
-    let with_blob = |record: Record| {
-        let blob = labels::indexed_blob(&record.labels).context("a layer has no digest")?;
-        Ok((record, blob))
-    };
-    below.chain([record]).map(with_blob).collect()
+    below.chain([record]).map(|record| labels::indexed_blob(&record.labels).context("a layer has no digest")).collect()
 }

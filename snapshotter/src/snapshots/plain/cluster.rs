@@ -5,13 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use nydus_control::socket::plain::Claim;
+use nydus_registry::registry::Reference;
 
 use super::manifest::Pulled;
 use super::stack::{Layer, Staged};
-use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, check_readable};
-use crate::labels::{self, Labels};
+use super::{MIN_REMAINING, Mirror, NotLazy, Options, PlainImages, READ_TIMEOUT, check_readable};
+use crate::labels::Labels;
 
 /// The transfer of an image's indexes may take this long, and a second for each [`MIN_RATE`] bytes.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,26 +21,53 @@ const MIN_RATE: u64 = 2 << 20;
 /// What remains to download must be this many times larger than the indexes that replace it.
 const MIN_SAVING: u64 = 4;
 
+/// Returns what the cluster knows of the lowest layers. Fails with [`NotLazy`] if no answer could help.
+pub(super) async fn find_claims(
+    options: Options,
+    mirror: &Mirror,
+    pulled: &Pulled,
+    image: &Reference,
+) -> Result<Vec<Option<Claim>>> {
+    ensure!(options.cluster_index, NotLazy::Off);
+    ensure!(pulled.remaining(pulled.layers.len()) >= MIN_REMAINING, NotLazy::Small);
+    ensure!(
+        pulled.remaining(pulled.plain) >= MIN_REMAINING,
+        NotLazy::NotGzip(pulled.layers[pulled.plain].digest.clone())
+    );
+    let digests = pulled.layers[..pulled.plain].iter().map(|layer| layer.digest.clone()).collect();
+    mirror.find_for_pull(digests, image.registry()).await
+}
+
+/// Returns the layers to skip, each with its claim.
+pub(super) fn indexed_layers(pulled: &Pulled, claims: Vec<Option<Claim>>) -> Result<Vec<Layer>, NotLazy> {
+    let claimed = |(layer, claim): (&Layer, Option<Claim>)| Some(Layer { claim: Some(claim?), ..layer.clone() });
+    let layers: Vec<Layer> = pulled.layers.iter().zip(claims).map_while(claimed).collect();
+    if pulled.remaining(layers.len()) >= MIN_REMAINING.max(transfer_size(&layers) * MIN_SAVING) {
+        return Ok(layers);
+    }
+    let unindexed = pulled.layers[..pulled.plain].get(layers.len());
+    Err(unindexed.map_or(NotLazy::LargeIndexes, |layer| NotLazy::NoIndex(layer.digest.clone())))
+}
+
+fn claims_of(layers: &[Layer]) -> BTreeMap<&String, &Claim> {
+    layers.iter().flat_map(|layer| &layer.claim).map(|claim| (&claim.layer, claim)).collect()
+}
+
+/// Returns the bytes of the indexes that the node's mirror lacks.
+fn transfer_size(layers: &[Layer]) -> u64 {
+    claims_of(layers).values().filter(|claim| !claim.is_held).map(|claim| claim.size).sum()
+}
+
 impl PlainImages {
-    pub(super) async fn stage_indexed(&self, pulled: &Pulled, labels: &Labels) -> Result<Option<Staged>> {
-        if !self.options.cluster_index || pulled.remaining(pulled.plain) < MIN_REMAINING {
-            return Ok(None);
-        }
-        let digests = pulled.layers[..pulled.plain].iter().map(|layer| layer.digest.clone()).collect();
-        let reference = labels::reference(labels).context("its labels name no image")?;
-        let claims = self.mirror.find_for_pull(digests, reference.registry()).await?;
+    pub(super) async fn stage_indexed(&self, pulled: &Pulled, labels: &Labels, image: &Reference) -> Result<Staged> {
+        let mut found = find_claims(self.options, &self.mirror, pulled, image).await?;
         // The diff IDs give the chain ID that containerd asks for.
-        let claimed = |(layer, claim): (&Layer, Option<_>)| {
-            let layer = Layer { claim, ..layer.clone() };
-            layer.claim.as_ref().is_some_and(|claim| claim.diff_id == layer.diff_id).then_some(layer)
-        };
-        let layers: Vec<Layer> = pulled.layers.iter().zip(claims).map_while(claimed).collect();
-        let claims: BTreeMap<_, _> = layers.iter().flat_map(|layer| &layer.claim).map(|it| (&it.layer, it)).collect();
-        let size: u64 = claims.values().filter(|claim| !claim.is_held).map(|claim| claim.size).sum();
-        if pulled.remaining(layers.len()) < MIN_REMAINING.max(size * MIN_SAVING) {
-            tracing::debug!(manifest = pulled.digest, indexed = layers.len(), "too few layers have an index");
-            return Ok(None);
+        for (claim, layer) in found.iter_mut().zip(&pulled.layers) {
+            claim.take_if(|claim| claim.diff_id != layer.diff_id);
         }
+        let layers = indexed_layers(pulled, found)?;
+        let claims = claims_of(&layers);
+        let size = transfer_size(&layers);
         self.daemons.start_ahead();
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         let fetch = async {
@@ -52,8 +81,8 @@ impl PlainImages {
             self.merge(&layers, staged.path(), &staged.image()).await
         };
         let blobs = claims.keys().copied().cloned().collect();
-        let check = async { check_readable(&self.route(labels, None, READ_TIMEOUT).await?, blobs).await };
+        let check = async { check_readable(&self.route(labels, READ_TIMEOUT).await?, blobs).await };
         tokio::try_join!(fetch, check)?;
-        staged.sync().await.map(Some)
+        staged.sync().await
     }
 }

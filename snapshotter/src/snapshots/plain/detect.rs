@@ -11,7 +11,7 @@ use nydus_registry::registry::Reference;
 
 use super::manifest::{Pulled, hex};
 use super::stack::Staged;
-use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, blocking, check_readable};
+use super::{MIN_REMAINING, Options, PlainImages, READ_TIMEOUT, blocking, check_readable};
 use crate::daemons::bootstrap;
 use crate::labels::{self, Labels};
 use crate::meta::Record;
@@ -37,13 +37,13 @@ impl PlainImages {
         if !(self.options.index_detect || self.options.referrer_detect) || !saves || pulled.plain < count {
             return Ok(None);
         }
-        let route = self.route(labels, None, READ_TIMEOUT).await?;
-        let found = tokio::time::timeout(READ_TIMEOUT, self.detect(&route, pulled, reference)).await;
+        let route = self.route(labels, READ_TIMEOUT).await?;
+        let found = tokio::time::timeout(READ_TIMEOUT, find(self.options, &route, pulled, reference)).await;
         let Some((layer, index)) = found.context("its registry has not answered in time")?? else { return Ok(None) };
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;
-        let (slow, digest) = (self.route(labels, None, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
+        let (slow, digest) = (self.route(labels, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
         let size = layer.size.context("its manifest lacks the size of the bootstrap")?;
         let extracted =
             tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, size, &staged.image())).await;
@@ -58,43 +58,43 @@ impl PlainImages {
         check_readable(&route, blobs.context("its bootstrap cannot be parsed")?).await?;
         staged.sync().await.map(Some)
     }
+}
 
-    /// Returns the bootstrap layer of the image's Nydus variant, and the digest of the index if that lists it.
-    async fn detect(
-        &self,
-        route: &Route,
-        pulled: &Pulled,
-        reference: &Reference,
-    ) -> Result<Option<(Descriptor, Option<String>)>> {
-        let in_index = async {
-            let wanted = self.options.index_detect && reference.target() != pulled.digest;
-            let index = if wanted { route.manifest(reference.target()).await? } else { None };
-            let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
-            let listed = beside(serde_json::from_slice::<Manifest>(&index.bytes)?.manifests, &pulled.digest);
-            anyhow::Ok(listed.into_iter().map(|manifest| (manifest, Some(index.digest.clone()))).collect())
-        };
-        let referring = async {
-            let index = if self.options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
-            let Some(index) = index else { return Ok(Vec::new()) };
-            let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
-            // Without an artifact type, registries state that of the configuration.
-            referrers.retain(|it| {
-                let kind = &it.artifact_type;
-                kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
-            });
-            anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
-        };
-        let (in_index, referring) = tokio::join!(in_index, referring);
-        for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
-            let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
-            let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
-            if let Some(top) = top.filter(|layer| layer.annotations.contains_key(labels::NYDUS_BOOTSTRAP)) {
-                ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
-                return Ok(Some((top, index.clone())));
-            }
+/// Returns the bootstrap layer of the image's Nydus variant, and the digest of the index if that lists it.
+pub(super) async fn find(
+    options: Options,
+    route: &Route,
+    pulled: &Pulled,
+    reference: &Reference,
+) -> Result<Option<(Descriptor, Option<String>)>> {
+    let in_index = async {
+        let wanted = options.index_detect && reference.target() != pulled.digest;
+        let index = if wanted { route.manifest(reference.target()).await? } else { None };
+        let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
+        let listed = beside(serde_json::from_slice::<Manifest>(&index.bytes)?.manifests, &pulled.digest);
+        anyhow::Ok(listed.into_iter().map(|manifest| (manifest, Some(index.digest.clone()))).collect())
+    };
+    let referring = async {
+        let index = if options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
+        let Some(index) = index else { return Ok(Vec::new()) };
+        let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
+        // Without an artifact type, registries state that of the configuration.
+        referrers.retain(|it| {
+            let kind = &it.artifact_type;
+            kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
+        });
+        anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
+    };
+    let (in_index, referring) = tokio::join!(in_index, referring);
+    for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
+        let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
+        let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
+        if let Some(top) = top.filter(|layer| layer.annotations.contains_key(labels::NYDUS_BOOTSTRAP)) {
+            ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
+            return Ok(Some((top, index.clone())));
         }
-        in_index.and(referring).map(|_| None)
     }
+    in_index.and(referring).map(|_| None)
 }
 
 /// Returns the Nydus manifests for the platform of the manifest `digest`; none if the index does not list that, because the tag has moved.

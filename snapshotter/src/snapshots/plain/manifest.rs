@@ -42,14 +42,13 @@ impl Pulled {
         let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
         let manifest: Manifest = document(store, &digest)?;
-        let config = manifest.config.context("its manifest names no configuration")?;
+        let config = manifest.config.as_ref().context("its manifest names no configuration")?;
         let diff_ids = document::<Configuration>(store, &config.digest)?.rootfs.diff_ids;
         ensure!(diff_ids.len() == manifest.layers.len(), "its manifest and its configuration differ in their layers");
-        let layer = |(layer, diff_id): (&Descriptor, &String)| {
-            let size = layer.size.context("its manifest lacks the size of a layer")?;
-            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: hex(diff_id)?, claim: None })
-        };
-        let layers: Vec<Layer> = manifest.layers.iter().zip(&diff_ids).map(layer).collect::<Result<_>>()?;
+        let mut pulled = Self::of_manifest(&digest, &manifest)?;
+        for (layer, diff_id) in pulled.layers.iter_mut().zip(&diff_ids) {
+            layer.diff_id = hex(diff_id)?;
+        }
         let target = label(labels::TARGET)?;
         let position =
             chain(diff_ids).iter().position(|id| id == target).context("the layer is not in its manifest")?;
@@ -57,7 +56,18 @@ impl Pulled {
             manifest.layers[position].digest == *label(labels::LAYER_DIGEST)?,
             "the layer is not that of its manifest"
         );
-        Ok(Self { digest, layers, plain: manifest.layers.iter().take_while(|layer| is_plain(layer)).count(), position })
+        Ok(Self { position, ..pulled })
+    }
+
+    /// Returns the image at its lowest layer, without diff IDs.
+    pub(super) fn of_manifest(digest: &str, manifest: &Manifest) -> Result<Self> {
+        let layer = |layer: &Descriptor| {
+            let size = layer.size.context("its manifest lacks the size of a layer")?;
+            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: String::new(), claim: None })
+        };
+        let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;
+        let plain = manifest.layers.iter().take_while(|layer| is_plain(layer)).count();
+        Ok(Self { digest: digest.to_owned(), layers, plain, position: 0 })
     }
 
     /// Returns the bytes that containerd would download of the lowest `count` layers.

@@ -7,15 +7,15 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use nydus_control::socket::plain::Claim;
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
 use nydus_registry::Urgency;
 
-use super::builder::Input;
+use super::copies::IndexJob;
 use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
-use super::{PlainImages, blocking};
+use super::{PlainImages, blocking, within};
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -95,11 +95,10 @@ impl PlainImages {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.forget_old();
-            let Some(after) = after else { continue };
             let waiting: Vec<(u64, Option<Instant>)> =
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
             for (id, due) in waiting {
-                match self.follow(id, due, after).await {
+                match self.follow(id, due).await {
                     Ok(Some(due)) => drop(lock(&self.unproved).insert(id, due)),
                     Ok(None) => drop(lock(&self.unproved).remove(&id)),
                     Err(error) => {
@@ -108,7 +107,8 @@ impl PlainImages {
                             error = text::report(&*error),
                             "cannot check the index of an image yet"
                         );
-                        lock(&self.unproved).insert(id, Some(Instant::now() + RETRY_DELAY.max(after)));
+                        lock(&self.unproved)
+                            .insert(id, Some(Instant::now() + RETRY_DELAY.max(after.unwrap_or_default())));
                     }
                 }
             }
@@ -127,10 +127,12 @@ impl PlainImages {
     }
 
     /// Returns the new time of a snapshot's proof; none if it needs none any more.
-    async fn follow(&self, id: u64, due: Option<Instant>, after: Duration) -> Result<Option<Option<Instant>>> {
+    async fn follow(&self, id: u64, due: Option<Instant>) -> Result<Option<Option<Instant>>> {
         let meta = self.meta.clone();
         let found = blocking(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
         let (Some(record), containers) = found else { return Ok(None) };
+        let daemons = self.daemons.clone();
+        let Some(after) = blocking(move || Ok(daemons.complete_after(id)?)).await? else { return Ok(Some(None)) };
         // The nodes of a rollout must not start together.
         let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
         match (!containers.is_empty()).then(|| due.unwrap_or_else(|| Instant::now() + delay())) {
@@ -145,7 +147,7 @@ impl PlainImages {
             return Ok(());
         }
         let (layers, mut seen) = (blocking(move || layers_of(&layout, &own)).await?, BTreeSet::new());
-        let route = self.route(&record.labels, Some(record.id), READ_TIMEOUT).await?;
+        let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
         for (layer, claim) in foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)).collect::<Vec<_>>() {
             // Without the mirror the layer is read from the registry.
             let known = self.mirror.find(vec![layer.digest.clone()], true).await.unwrap_or_default();
@@ -154,12 +156,15 @@ impl PlainImages {
             }
             let scratch = TempBootstrap::new(&self.tools.scratch)?;
             let (index, theirs) = (scratch.path().join("index"), index_in(&snapshot, &layer.digest));
-            let built = self.build(Input::Blob(&route, layer, Urgency::Prefetch), &index, Some(&theirs)).await?;
-            ensure!(built.layer == layer.digest, "sha256:{} has arrived damaged", layer.digest);
+            let job = IndexJob { layer, urgency: Urgency::Prefetch, output: &index, other: Some(&theirs) };
+            let built = self.index_any_copy(&job, &route, None).await?;
             if !built.is_equal {
                 self.refute(claim).await?;
             }
-            if let Err(error) = self.publish(&built, &index).await {
+            // An equivalent may belong to a loaded image, which is not shared.
+            if built.layer == layer.digest
+                && let Err(error) = self.publish(&built, &index).await
+            {
                 tracing::warn!(
                     layer = layer.digest,
                     error = text::report(&*error),

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use nydus_control::socket::plain::Claim;
 use nydus_host::sync::lock;
@@ -22,10 +22,10 @@ use nydus_host::{input, private};
 use nydus_registry::Urgency;
 use serde::{Deserialize, Serialize};
 
-use super::builder::Input;
-use super::{PlainImages, blocking};
+use super::copies::{IndexJob, LayerCopy};
+use super::{PlainImages, blocking, within};
 use crate::daemons::bootstrap;
-use crate::labels;
+use crate::labels::{self, Labels};
 use crate::layout::Layout;
 use crate::meta::Record;
 use crate::repositories::chain;
@@ -65,7 +65,7 @@ pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> 
 
 /// Returns all layers that were skipped with a snapshot's, and its position. Blocks.
 fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
-    let path = layout.snapshot(record.id).join(LAYERS);
+    let path = layout.skipped_layers(record.id);
     let bytes = input::read(&path, input::MAX_STATE).with_context(|| format!("reading {}", path.display()))?;
     let layers: Vec<Layer> = serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
     let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
@@ -146,7 +146,7 @@ impl Staged {
     /// Gives the new snapshot `id` the files of the layer at `position`. Blocks.
     pub(crate) fn link(&self, position: usize, layout: &Layout, id: u64) -> io::Result<()> {
         let snapshot = layout.snapshot(id);
-        fs::hard_link(self.path().join(LAYERS), snapshot.join(LAYERS))?;
+        fs::hard_link(self.path().join(LAYERS), layout.skipped_layers(id))?;
         private::create_dir(&snapshot.join(INDEXES))?;
         for layer in &self.digests[..=position] {
             if self.index(layer).exists() && !index_in(&snapshot, layer).exists() {
@@ -178,25 +178,33 @@ impl PlainImages {
     }
 
     /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
-    pub(crate) async fn complete(self: &Arc<Self>, record: &Record) -> Result<()> {
+    /// `above` are the labels of a new snapshot on it.
+    pub(crate) async fn complete(self: &Arc<Self>, record: &Record, above: Option<&Labels>) -> Result<()> {
         let path = self.layout.upper(record.id).join(bootstrap::PATH);
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
         let turn = self.turn(record.id);
         let (own, record) = (self.clone(), record.clone());
+        let pull = above.filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST)).cloned();
         let task = tokio::spawn(async move {
             let _turn = turn.lock().await;
-            if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record).await }
+            if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record, pull).await }
         });
         task.await?
     }
 
-    async fn make_bootstrap(&self, record: Record) -> Result<()> {
+    /// Returns a layer of the image that is being pulled with these labels. containerd lists that only afterwards.
+    async fn copy_in_pull(&self, labels: &Labels, position: usize) -> Result<LayerCopy> {
+        let layer = self.pulled(labels).await?.layers.into_iter().nth(position).context("its manifest is too short")?;
+        Ok(LayerCopy { route: self.route(labels, READ_TIMEOUT).await?, digest: layer.digest, size: layer.size })
+    }
+
+    async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
         let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
-        let layers = blocking(move || layers_of(&layout, &own)).await?;
+        let mut layers = blocking(move || layers_of(&layout, &own)).await?;
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
-        for layer in &layers {
+        for (position, layer) in layers.iter_mut().enumerate() {
             let (index, new) = (index_in(&snapshot, &layer.digest), staged.index(&layer.digest));
             if tokio::fs::try_exists(&index).await? {
                 continue;
@@ -206,12 +214,22 @@ impl PlainImages {
                 size = layer.size,
                 "reading a skipped layer, on which another image stands"
             );
-            let route = self.route(&record.labels, None, READ_TIMEOUT).await?;
-            let built = self.build(Input::Blob(&route, layer, Urgency::Demand), &new, None).await?;
-            ensure!(built.layer == layer.digest, "sha256:{} has arrived damaged", layer.digest);
+            let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
+            let mut pulled = None;
+            if let Some(labels) = &pull {
+                match self.copy_in_pull(labels, position).await {
+                    Ok(copy) => pulled = Some(copy),
+                    Err(error) => {
+                        tracing::debug!(error = format!("{error:#}"), "the pull is no source of a skipped layer");
+                    }
+                }
+            }
+            let job = IndexJob { layer, urgency: Urgency::Demand, output: &new, other: None };
+            let built = self.index_any_copy(&job, &route, pulled).await?;
             built.require_index()?;
             tokio::fs::File::open(&new).await?.sync_data().await?;
-            tokio::fs::rename(&new, &index).await?;
+            tokio::fs::rename(&new, index_in(&snapshot, &built.layer)).await?;
+            layer.digest = built.layer;
         }
         self.merge(&layers, &snapshot, &staged.image()).await?;
         let staged = staged.sync().await?;

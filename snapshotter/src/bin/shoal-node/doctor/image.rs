@@ -1,21 +1,26 @@
 //! Checks whether an image loads lazily: its format, and that nydusd's configuration can read it.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use nydus_host::text;
-use nydus_registry::Credential;
-use nydus_registry::http::Tls;
+use nydus_rafs::Algorithm;
 use nydus_registry::image::{Descriptor, Manifest};
-use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
-use nydus_snapshotter::auth::credentials::ResolvedCredential;
+use nydus_registry::registry::{Reference, RegistryError};
+use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
 use nydus_snapshotter::auth::keychain::Keychain;
 use nydus_snapshotter::config::{Config, Settings};
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, TOC_DIGEST};
+use nydus_snapshotter::layout::Layout;
+use nydus_snapshotter::snapshots::plain::{self, NotLazy};
 use nydusd::config::Template;
 
 use super::{Findings, services};
 use crate::Node;
 use crate::containerd::Containerd;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn check(
     found: &mut Findings,
@@ -30,17 +35,11 @@ pub(super) async fn check(
     if template.has_store() {
         found.note("its blobs in the object store were not read");
     }
-    let (origin, mirror) =
-        found.check(clients(&image, template.without_store(), &settings.config), format!("correct {path}"))?;
+    let template = template.without_store();
+    let has_mirror = template.backend("mirrors").is_some_and(|mirrors| mirrors.get(0).is_some());
+    let route = found.check(route(&image, template, config), format!("correct {path}"))?;
 
-    // The mirror may reach a registry that nydusd alone cannot, such as one without TLS.
-    let mut source = &origin;
-    let mut fetched = from_registry(source, &image).await;
-    if let Some(mirror) = mirror.as_ref().filter(|_| fetched.is_err())
-        && let Ok(manifest) = from_registry(mirror, &image).await
-    {
-        (source, fetched) = (mirror, Ok(manifest));
-    }
+    let mut fetched = from_registry(&route, &image).await;
     let is_denied = |error: &anyhow::Error| matches!(status(error), Some(401 | 403));
     let has_secrets = config.image_service.is_some();
     let is_private = has_secrets && fetched.as_ref().is_err_and(is_denied);
@@ -63,7 +62,7 @@ pub(super) async fn check(
             "check the name and the network; for a private CA or a registry without TLS, set ca_cert_files or scheme in {path}"
         ),
     };
-    let Selected { manifest, hides_nydus } = match fetched {
+    let selected = match fetched {
         Ok(Some(selected)) => selected,
         Ok(None) => {
             return found.check(
@@ -77,20 +76,24 @@ pub(super) async fn check(
         }
     };
 
-    let format = format(found, &image, &manifest.layers, hides_nydus, settings)?;
+    let format = format(found, &image, &selected, (!is_private).then_some(&route), settings).await?;
     // A Nydus image without files has only its bootstrap, which containerd downloads.
-    let blob = manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
+    let blob = selected.manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
     if let Some(blob) = blob.filter(|_| !is_private) {
-        let read = async |client: &Client| anyhow::Ok(client.blob_range(image.repository(), &blob.digest, 0..1).await?);
-        if let Err(error) = read(source).await {
-            let fix =
-                if status(&error) == Some(404) { "convert or copy the image again".to_owned() } else { fix(&error) };
-            return found.check(Err(error.context("its containers would get read errors")), fix);
-        }
-        if let Some(mirror) = &mirror
-            && let Err(error) = read(mirror).await
-        {
-            found.note(format!("but not through the mirror, so without P2P: {}", text::report(&*error)));
+        match read_byte(&route, blob).await {
+            Ok(served) if has_mirror && !served.from_mirror => found.note(format!(
+                "but not through the mirror, so without P2P: the mirror does not serve it from {}",
+                image.registry()
+            )),
+            Ok(_) => {}
+            Err(error) => {
+                let fix = if status(&error) == Some(404) {
+                    "convert or copy the image again".to_owned()
+                } else {
+                    fix(&error)
+                };
+                return found.check(Err(error.context("its containers would get read errors")), fix);
+            }
         }
     }
     found.notes.insert(0, format!("{image} loads lazily ({format})"));
@@ -98,90 +101,93 @@ pub(super) async fn check(
 }
 
 /// Returns the name of a format that is read lazily here.
-fn format(
+async fn format(
     found: &mut Findings,
     image: &Reference,
-    layers: &[Descriptor],
-    hides_nydus: bool,
+    selected: &Selected,
+    route: Option<&Route>,
     settings: &Settings,
 ) -> Option<&'static str> {
-    let has = |layer: &Descriptor, key: &str| layer.annotations.contains_key(key);
-    let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
-    let ((indexes, detects), config) = (settings.lazy_plain_images(), &settings.config);
-    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
-    let (why, fix) = if layers.iter().any(|layer| has(layer, NYDUS_BOOTSTRAP)) {
+    let Selected { manifest, digest, hides_nydus } = selected;
+    let config = &settings.config;
+    if manifest.layers.iter().any(|layer| layer.annotations.contains_key(NYDUS_BOOTSTRAP)) {
         return Some("Nydus");
-    } else if hides_nydus && detects {
-        return Some("by the Nydus image in its image index");
-    } else if indexes
-        && layers.first().is_some_and(|layer| layer.media_type.ends_with("gzip") && !has(layer, TOC_DIGEST))
-    {
-        return Some("once a node of the cluster has indexed it, unless it is small");
-    } else if hides_nydus {
-        (
+    }
+    let has_toc = |layer: &Descriptor| layer.annotations.contains_key(TOC_DIGEST);
+    let is_estargz = manifest.layers.first().is_some_and(has_toc);
+    if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
+        return Some(if manifest.layers.iter().all(has_toc) { "eStargz" } else { "its lower layers, eStargz" });
+    }
+    let (_, detects) = settings.lazy_plain_images();
+    let saved = found.check(NotLazy::saved(&Layout::new(&config.root), digest), "check the snapshotter's root")?;
+    let (verdict, reason) = match saved {
+        Some(reason) => ("was downloaded whole when this node pulled it", reason),
+        None if *hides_nydus && detects => return Some("by the Nydus image in its image index"),
+        None => match plain::forecast(settings, route, image, digest, manifest).await {
+            Ok(format) => return Some(format),
+            Err(reason) => ("does not load lazily, and is downloaded whole", reason),
+        },
+    };
+    let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
+    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
+    let text = reason.to_string();
+    let (why, fix) = match reason {
+        NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
+            found.notes.insert(0, format!("{image} {verdict}: {reason}"));
+            if matches!(reason, NotLazy::NoIndex(_)) {
+                found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
+            }
+            return None;
+        }
+        NotLazy::Off if *hides_nydus => (
             "containerd takes the original from an image index that has both",
             "set experimental.enable_index_detect, or convert it without --merge-platform, to a tag of its own",
-        )
-    } else if !layers.iter().any(|layer| has(layer, TOC_DIGEST)) {
-        ("it is neither a Nydus nor an eStargz image", &*or_index)
-    } else if !has(&layers[0], TOC_DIGEST) {
-        ("its lowest layer is not eStargz", &*convert)
-    } else if !config.estargz {
-        ("eStargz is turned off", "set experimental.enable_stargz = true, and restart the snapshotter")
-    } else if services::program(config.nydus_image.as_deref(), "nydus-image").is_none() {
-        ("eStargz needs nydus-image, which is missing", "install Shoal again, or correct daemon.nydusimage_path")
-    } else {
-        return Some(if layers.iter().all(|layer| has(layer, TOC_DIGEST)) {
-            "eStargz"
-        } else {
-            "its lower layers, eStargz"
-        });
+        ),
+        NotLazy::Off if is_estargz && config.estargz => {
+            ("eStargz needs nydus-image, which is missing", "install Shoal again, or correct daemon.nydusimage_path")
+        }
+        NotLazy::Off if is_estargz => {
+            ("eStargz is turned off", "set experimental.enable_stargz = true, and restart the snapshotter")
+        }
+        NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
+        NotLazy::Off => (&*text, &*or_index),
+        NotLazy::NotGzip(_) => (&*text, &*convert),
+        _ => (&*text, "correct that; an image that the node has is lazy only after you remove it and pull it again"),
     };
-    found.problem(format!("{image} does not load lazily, and is downloaded whole: {why}"), fix);
+    found.problem(format!("{image} {verdict}: {why}"), fix);
     None
 }
 
 fn status(error: &anyhow::Error) -> Option<u16> {
-    Some(error.downcast_ref::<RegistryError>()?.status()?.as_u16())
+    let error = match error.downcast_ref() {
+        Some(
+            SourceError::Denied { source, .. }
+            | SourceError::Missing { source, .. }
+            | SourceError::Unavailable { source, .. },
+        ) => &**source,
+        _ => error.downcast_ref::<RegistryError>()?,
+    };
+    Some(error.status()?.as_u16())
 }
 
-/// Returns clients of the registry and the first mirror, with the settings that nydusd would get.
-fn clients(image: &Reference, template: Template, config: &Config) -> Result<(Client, Option<Client>)> {
+/// Opens the route that nydusd would get.
+fn route(image: &Reference, template: Template, config: &Config) -> Result<Route> {
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &Keychain::default(), None)?;
-    let filled = Template::parse(&filled.text)?;
-    let table = filled.backend_table().context("the template has no backend")?;
-    let backend: nydus_registry::config::Registry = serde_json::from_value(table.clone())?;
-    let tls =
-        Tls { skip_verify: backend.skip_verify, ca_cert_files: backend.ca_cert_files.iter().map(Into::into).collect() };
-    let scheme = match &*backend.scheme {
-        "http" => Scheme::Http,
-        _ if backend.skip_verify => Scheme::Auto,
-        _ => Scheme::Https,
-    };
-    let credential = match template::credential(&filled) {
-        Some(ResolvedCredential::Basic { user, password }) if user == nydus_registry::credentials::IDENTITY => {
-            Credential::Identity(password)
-        }
-        Some(ResolvedCredential::Basic { user, password }) => Credential::Basic { user, password },
-        Some(ResolvedCredential::Token(token)) => Credential::Bearer(token),
-        None => Credential::Anonymous,
-    };
-    let origin = Client::for_reference(
-        image,
-        ClientOptions { scheme, tls: tls.clone(), credential, ..ClientOptions::default() },
-    )?;
-    let Some(mirror) = backend.mirrors.first() else { return Ok((origin, None)) };
-    let url = mirror.url().map_err(anyhow::Error::msg)?;
-    let scheme = if url.scheme() == "http" { Scheme::Http } else { Scheme::Https };
-    let headers = headers(&mirror.headers).map_err(|name| anyhow::anyhow!("the mirror's header {name} is invalid"))?;
-    let mirror = origin.mirror(url.authority(), ClientOptions { scheme, tls, headers, ..ClientOptions::default() })?;
-    Ok((origin, Some(mirror)))
+    let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
+    Ok(Route::to(&nydusd::config::parse_any(&filled.text)?.config.backend, options)?)
+}
+
+async fn read_byte(route: &Route, layer: &Descriptor) -> Result<Served> {
+    let blob = layer.sha256().context("a layer has no sha256 digest")?.into();
+    // A prefetch gives up after two rounds.
+    Ok(route.read_with_priority(&blob, 0..1, Urgency::Prefetch, &Priority::high(), Avoid::Nothing, &|_| {}).await?)
 }
 
 /// The manifest that containerd takes.
 struct Selected {
     manifest: Manifest,
+    digest: String,
     /// Its index also has a Nydus image for this platform.
     hides_nydus: bool,
 }
@@ -203,9 +209,11 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
     let (mut target, mut hides_nydus) = (target.to_owned(), false);
     // Digests cannot form a cycle.
     loop {
-        let mut manifest: Manifest = text::from_json(read(&target).await?).context("its manifest is invalid")?;
+        let bytes = read(&target).await?;
+        let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
+        let mut manifest: Manifest = text::from_json(bytes).context("its manifest is invalid")?;
         if manifest.config.is_some() {
-            return Ok(Some(Selected { manifest, hides_nydus }));
+            return Ok(Some(Selected { manifest, digest, hides_nydus }));
         }
         manifest.manifests.retain(|child| {
             child.platform.as_ref().is_none_or(|own| own.os == "linux" && own.architecture == architecture())
@@ -216,8 +224,11 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
     }
 }
 
-async fn from_registry(client: &Client, image: &Reference) -> Result<Option<Selected>> {
-    select(image.target(), async |target| Ok(client.manifest(image.repository(), target).await?.bytes.to_vec())).await
+async fn from_registry(route: &Route, image: &Reference) -> Result<Option<Selected>> {
+    select(image.target(), async |target| {
+        Ok(route.manifest(target).await?.context("the template's backend is no registry")?.bytes.to_vec())
+    })
+    .await
 }
 
 async fn from_node(node: &Node, image: &Reference) -> Result<Option<Selected>> {

@@ -1,0 +1,78 @@
+//! Records what each image says about the eStargz and skipped layers that it shares: its own blobs for them, and its labels.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, name_of, was_pulled};
+use crate::containerd::Containerd;
+use crate::meta::{LayerBlob, Sharers};
+
+impl Repositories {
+    pub(super) async fn record_sharers(
+        &self,
+        containerd: &Containerd,
+        snapshots: &[LazySnapshot],
+        images: &[ScannedImage],
+    ) -> Result<(), ScanError> {
+        let mut by_chain: HashMap<&str, Vec<&LazySnapshot>> = HashMap::new();
+        for snapshot in snapshots.iter().filter(|snapshot| snapshot.sharers.is_some()) {
+            by_chain.entry(&snapshot.chain).or_default().push(snapshot);
+        }
+        let mut found: HashMap<u64, Sharers> = HashMap::new();
+        for image in images {
+            let mut unrecorded = Vec::new();
+            let repository = image.name.parse().ok().as_ref().map(name_of);
+            for layers in image.layers.chunk_by(|_, next| next.parent.is_some()) {
+                let top = layers.iter().rposition(|layer| by_chain.contains_key(&*layer.chain_id));
+                for (position, layer) in layers.iter().enumerate() {
+                    for snapshot in by_chain.get(&*layer.chain_id).into_iter().flatten() {
+                        if top == Some(position) {
+                            let label = layer.complete_after.as_deref().map(str::to_owned);
+                            found.entry(snapshot.id).or_default().complete_after.insert(label);
+                        }
+                        let shared = &layers[..=position];
+                        let is_recorded = |known: &Sharers| blobs(shared, repository.as_ref()).is_subset(&known.blobs);
+                        if snapshot.manifest.as_ref() != Some(&layer.manifest)
+                            && !snapshot.sharers.iter().any(is_recorded)
+                        {
+                            unrecorded.push((snapshot.id, shared));
+                        }
+                    }
+                }
+            }
+            if unrecorded.is_empty() {
+                continue;
+            }
+            let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
+            let is_pulled = image.name.parse().is_ok_and(|reference| was_pulled(&image.name, &reference, &labels));
+            // A pulled manifest may name any blob, so it gives no access to the content store.
+            let is_loaded = !labels.keys().any(|key| key.starts_with(PULLED_FROM));
+            for (id, shared) in unrecorded.into_iter().filter(|_| is_pulled || is_loaded) {
+                found.entry(id).or_default().blobs.extend(blobs(shared, repository.as_ref().filter(|_| is_pulled)));
+            }
+        }
+
+        let mut changed = Vec::new();
+        for snapshot in snapshots {
+            let Some((before, mut now)) = snapshot.sharers.as_ref().zip(found.remove(&snapshot.id)) else { continue };
+            // Containers outlive the records of their images.
+            now.blobs.extend(before.blobs.iter().cloned());
+            if now.complete_after.is_empty() {
+                now.complete_after.clone_from(&before.complete_after);
+            }
+            if now != *before {
+                changed.push((snapshot.id, now));
+            }
+        }
+        if !changed.is_empty() {
+            self.blocking(move |meta| meta.set_sharers(&changed)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn blobs(layers: &[Description], repository: Option<&String>) -> BTreeSet<LayerBlob> {
+    let blob = |(position, layer): (usize, &Description)| {
+        Some(LayerBlob { position, digest: layer.blob.clone()?, size: layer.size?, repository: repository.cloned() })
+    };
+    layers.iter().enumerate().filter_map(blob).collect()
+}

@@ -1,0 +1,101 @@
+//! The places from which the snapshotter can read a skipped layer whole. They are those that nydusd has.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::join_all;
+use nydus_host::text;
+use nydus_rafs::BlobId;
+use nydus_registry::{Route, Urgency};
+
+use super::PlainImages;
+use super::builder::{Built, Input};
+use super::stack::Layer;
+
+/// For finding out whether a source still has a layer.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
+/// A layer's blob, or another that an image names for its diff ID. The reader checks digest and diff ID.
+#[derive(Clone)]
+pub(super) struct LayerCopy {
+    pub(super) route: Route,
+    pub(super) digest: String,
+    pub(super) size: u64,
+}
+
+impl LayerCopy {
+    /// Fails unless `route` has the blob.
+    pub(super) async fn at(route: Route, digest: String) -> Result<Self> {
+        let size = tokio::time::timeout(LOOKUP_TIMEOUT, route.size(&digest.parse()?)).await;
+        let size = size.with_context(|| format!("{} has not answered in time", route.place()))??;
+        Ok(Self { route, digest, size })
+    }
+
+    /// Returns the blob at each alternative of `route`, because one that sends wrong bytes must not block the others; then its equivalents.
+    pub(super) async fn others(route: &Route, digest: &str) -> Result<Vec<Self>> {
+        let blob: BlobId = digest.parse()?;
+        let routes = route.other_routes(&blob, tokio::time::Instant::now() + LOOKUP_TIMEOUT).await;
+        let same = join_all(routes.into_iter().map(|route| Self::at(route, digest.to_owned())));
+        let sources = route.equivalents(&blob).into_iter();
+        let equivalent =
+            join_all(sources.map(|source| async move { Self::at(source.route().await?, source.layer.blob).await }));
+        let (same, equivalent) = tokio::join!(same, equivalent);
+        let log =
+            |error: &anyhow::Error| tracing::debug!(digest, error = text::report(&**error), "a source lacks a layer");
+        Ok(same.into_iter().chain(equivalent).filter_map(|copy| copy.inspect_err(log).ok()).collect())
+    }
+}
+
+/// The index to build of a layer.
+pub(super) struct IndexJob<'j> {
+    pub(super) layer: &'j Layer,
+    pub(super) urgency: Urgency,
+    pub(super) output: &'j Path,
+    /// An index to compare it with.
+    pub(super) other: Option<&'j Path>,
+}
+
+impl PlainImages {
+    /// Indexes the first true copy of a layer. `unlisted` is one that `route` cannot know yet.
+    pub(super) async fn index_any_copy(
+        &self,
+        job: &IndexJob<'_>,
+        route: &Route,
+        unlisted: Option<LayerCopy>,
+    ) -> Result<Built> {
+        let digest = &job.layer.digest;
+        let mut outcome =
+            async { self.index_copy(job, &LayerCopy::at(route.clone(), digest.clone()).await?).await }.await;
+        if outcome.is_err() {
+            for copy in unlisted.into_iter().chain(LayerCopy::others(route, digest).await?) {
+                let Err(error) = &outcome else { break };
+                tracing::info!(
+                    layer = digest,
+                    error = text::report(&**error),
+                    next = copy.route.place(),
+                    "trying another source"
+                );
+                outcome = self.index_copy(job, &copy).await;
+            }
+        }
+        outcome
+    }
+
+    async fn index_copy(&self, job: &IndexJob<'_>, copy: &LayerCopy) -> Result<Built> {
+        let LayerCopy { route, digest, .. } = copy;
+        let is_equivalent = *digest != job.layer.digest;
+        if is_equivalent {
+            let magic = route.read(&digest.parse()?, 0..GZIP_MAGIC.len() as u64, job.urgency).await?;
+            ensure!(magic[..] == GZIP_MAGIC, "sha256:{digest} is not gzip");
+        }
+        let built = self.build(Input::Blob(copy, job.urgency), job.output, job.other).await?;
+        ensure!(built.layer == *digest, "sha256:{digest} has arrived damaged");
+        ensure!(
+            !is_equivalent || built.require_index()? == job.layer.diff_id,
+            "sha256:{digest} does not match its diff ID"
+        );
+        Ok(built)
+    }
+}

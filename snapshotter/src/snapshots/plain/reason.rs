@@ -1,0 +1,95 @@
+//! Why a plain image is unpacked. The log of a pull and `shoal-node doctor` say the same, because both ask here.
+
+use std::io;
+
+use anyhow::{Context as _, Result};
+use nydus_host::{input, private, text};
+use nydus_registry::Route;
+use nydus_registry::image::Manifest;
+use nydus_registry::registry::Reference;
+use serde::{Deserialize, Serialize};
+
+use super::manifest::{Pulled, hex};
+use super::mirror::Mirror;
+use super::{MIN_REMAINING, check_readable, cluster, detect};
+use crate::config::Settings;
+use crate::layout::Layout;
+
+/// The reason for which an image is unpacked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotLazy {
+    #[error("it is neither a Nydus nor an eStargz image, and experimental.enable_cluster_index is off")]
+    Off,
+    #[error("its layer sha256:{0} is no ordinary gzip layer")]
+    NotGzip(String),
+    #[error("less than {} MiB of downloads would be saved", MIN_REMAINING >> 20)]
+    Small,
+    #[error("no node has offered an index of its layer sha256:{0}")]
+    NoIndex(String),
+    #[error("its layer indexes are too large for the downloads that they would save")]
+    LargeIndexes,
+    #[error("nydusd has just failed to reach its registry")]
+    Unreachable,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<anyhow::Error> for NotLazy {
+    fn from(error: anyhow::Error) -> Self {
+        error.downcast().unwrap_or_else(|error| Self::Failed(text::report(&*error)))
+    }
+}
+
+impl NotLazy {
+    /// Keeps the reason in the snapshot of the first unpacked layer, and so for as long as the image. Blocks.
+    pub(super) fn save(&self, layout: &Layout, id: u64, manifest: &str) -> Result<()> {
+        let path = layout.snapshot(id).join(file_name(manifest)?);
+        private::write(&path, serde_json::to_vec(self)?).with_context(|| format!("writing {}", path.display()))
+    }
+
+    /// Returns why this node has unpacked the image with that manifest digest, if it has. Blocks.
+    pub fn saved(layout: &Layout, manifest: &str) -> Result<Option<Self>> {
+        let name = file_name(manifest)?;
+        let snapshots = match layout.snapshots().read_dir() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            snapshots => snapshots.context("listing the snapshots")?,
+        };
+        for snapshot in snapshots {
+            let path = snapshot?.path().join(&name);
+            if path.exists() {
+                let bytes =
+                    input::read(&path, input::MAX_STATE).with_context(|| format!("reading {}", path.display()))?;
+                // A crash may have cut it short.
+                return Ok(serde_json::from_slice(&bytes).ok());
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn file_name(manifest: &str) -> Result<String> {
+    Ok(format!("not-lazy-{}", hex(manifest)?))
+}
+
+/// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its registry is not asked.
+pub async fn forecast(
+    settings: &Settings,
+    route: Option<&Route>,
+    image: &Reference,
+    digest: &str,
+    manifest: &Manifest,
+) -> Result<&'static str, NotLazy> {
+    let pulled = Pulled::of_manifest(digest, manifest)?;
+    if let Some(route) = route.filter(|_| pulled.plain == pulled.layers.len())
+        && detect::find(settings.plain, route, &pulled, image).await?.is_some()
+    {
+        return Ok("by its attached Nydus image");
+    }
+    let claims = cluster::find_claims(settings.plain, &Mirror::at(&settings.mirror), &pulled, image).await?;
+    let layers = cluster::indexed_layers(&pulled, claims)?;
+    if let Some(route) = route {
+        check_readable(route, layers.into_iter().map(|layer| layer.digest).collect()).await?;
+    }
+    Ok("by the cluster's layer indexes")
+}

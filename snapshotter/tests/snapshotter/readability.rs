@@ -1,0 +1,63 @@
+//! The pull of an image that nydusd cannot read fails.
+
+use std::fs;
+
+use nydus_test_support::registry::{ANY, MockRegistry, Mode};
+use nydus_test_support::wait;
+use serde_json::json;
+
+use crate::fixture::{self, Fixture};
+use crate::golden::{Golden, LAYERS, unpack_as};
+
+/// Pulls with a bootstrap that arrives after the probe has ended, removes that, and returns the refusal.
+async fn pull(fixture: &mut Fixture, golden: &Golden, host: &str) -> Option<String> {
+    let probes = |fixture: &Fixture| fixture.log().matches("blobs probed").count();
+    let before = probes(fixture);
+    let image = format!("{host}/app:1");
+    let (key, labels) = unpack_as(fixture, golden, "one", &[("containerd.io/snapshot/cri.image-ref", &image)]).await;
+    wait::until_async("the probe", async || probes(fixture) > before).await.expect("ended");
+    let refusal = fixture.commit("top", &key, labels).await.err();
+    fixture.remove(if refusal.is_some() { &key } else { "top" }).await.expect("removed");
+    refusal.map(|status| status.message().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_fails_only_if_every_source_has_definitely_failed() {
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
+    let [mut registry, mirror] = [(); 2].map(|()| MockRegistry::with_files("app", &golden.blobs()).expect("read"));
+    let host = registry.host.clone();
+    let backend = json!({"type": "registry", "config": {"scheme": "http", "mirrors": [{"host": mirror.url()}]}});
+    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
+    // In this mode a pull mounts nothing, so the cache stays empty.
+    let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
+
+    mirror.set(Mode::Down);
+    for mode in [Mode::Plain, Mode::Down, Mode::Status(429)] {
+        registry.set(mode);
+        assert_eq!(pull(fixture, &golden, &host).await, None);
+    }
+    registry.set(Mode::Plain);
+    let partial = MockRegistry::start();
+    partial.blob("app", &fs::read(golden.blobs().join(LAYERS[1])).expect("read"));
+    let refusal = pull(fixture, &golden, &partial.host).await.expect("a blob is missing");
+    assert!(refusal.contains(&format!("has no blob {}", LAYERS[0])), "{refusal}");
+    registry.ask_for_password();
+    registry.only(ANY, "Basic dTpw");
+    let refusal = pull(fixture, &golden, &host).await.expect("only containerd has the password");
+    assert!(refusal.contains("401") && refusal.contains("shoal-node install --kubelet"), "{refusal}");
+    registry.stop();
+    let refusal = pull(fixture, &golden, &host).await.expect("only containerd reaches it");
+    assert!(refusal.contains("DNS"), "{refusal}");
+
+    mirror.set(Mode::Plain);
+    assert_eq!(pull(fixture, &golden, &host).await, None, "the mirror serves it");
+    assert_eq!(mirror.gets(), [], "a read makes a mirror fetch a whole piece");
+    mirror.set(Mode::Down);
+    let cache = fixture.root().join("cache");
+    fs::create_dir_all(&cache).expect("made");
+    for blob in LAYERS {
+        fs::write(cache.join(format!("{blob}.blob.data")), "cached").expect("written");
+    }
+    assert_eq!(pull(fixture, &golden, &host).await, None, "it is cached");
+}
