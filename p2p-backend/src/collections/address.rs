@@ -11,6 +11,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use nydus_control::socket::preheat::image_of_manifest_url;
 use nydus_host::text::without_userinfo;
 use nydus_rafs::Digest;
 use nydus_registry::registry::Reference;
@@ -256,11 +257,15 @@ impl Addresses {
                 Address::Bucket { source: source.to_owned(), bucket: first.to_owned(), key: below.to_owned() }
             }
             "http" | "https" => {
+                let image = image_of_manifest_url(url.trim());
                 let url = Url::parse(url).map_err(|error| invalid(&error.to_string()))?;
                 if !url.username().is_empty() || url.password().is_some() {
                     return Err(invalid("give the account as a credential, and not in the URL"));
                 }
-                let (source, locator) = self.catalog.source_of(&url).ok_or_else(unknown)?;
+                let Some((source, locator)) = self.catalog.source_of(&url) else {
+                    let image = image.ok_or_else(unknown)?;
+                    return self.parse(&format!("oci://{image}"), caller);
+                };
                 let fix = "write a hub's repository as hf://ORG/MODEL, or name a file below /resolve/";
                 let address = self.of_locator(source, &locator).ok_or_else(|| invalid(fix))?;
                 if let Address::File { .. } = address {

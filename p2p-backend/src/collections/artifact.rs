@@ -80,6 +80,11 @@ fn path_of(blob: &Descriptor) -> Option<&str> {
     names.iter().find_map(|name| blob.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
 }
 
+/// Whether a layer may be stored outside the registry, as those of Windows images are.
+fn is_foreign(layer: &Descriptor) -> bool {
+    !layer.urls.is_empty() || [".foreign.", ".nondistributable."].iter().any(|kind| layer.media_type.contains(kind))
+}
+
 /// Ranks an entry of an index; none if it is for another platform.
 fn rank(entry: &Descriptor, wanted: &Platform) -> Option<bool> {
     let platform = entry.platform.as_ref().filter(|platform| !platform.architecture.is_empty());
@@ -218,7 +223,16 @@ impl Artifacts {
             .transpose()?;
         let blobs: BTreeMap<&str, &Descriptor> =
             layers.iter().chain(&config).map(|blob| (&*blob.digest, blob)).collect();
-        let files = blobs.into_iter().map(|(digest, blob)| file(digest, blob)).collect::<Result<_, Error>>()?;
+        let mut files = Vec::new();
+        for (digest, blob) in blobs {
+            let file = file(digest, blob)?;
+            // Any other error is reported when the layer is read.
+            if is_foreign(blob) && matches!(Box::pin(self.reader.admit(&file, caller)).await, Err(Error::Missing(_))) {
+                tracing::debug!(%address, digest, "passing over a foreign layer that the registry does not hold");
+            } else {
+                files.push(file);
+            }
+        }
         Listing::new(address, repo, Shape::Layers { bootstrap }, files)
     }
 }

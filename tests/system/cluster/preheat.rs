@@ -74,6 +74,14 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
     single.arg(format!("{}/{REPOSITORY}:s390x", cluster.host(Endpoint::Public))).args(["--platform", "linux/mips"]);
     let refusal = format!("{:#}", run(&mut single).unwrap_err());
     ensure!(refusal.contains("not for linux/mips"), "{refusal}");
+
+    let host = cluster.host(Endpoint::Private);
+    let login = json!({"auths": {host.to_string(): {"username": USER, "password": PASSWORD}}});
+    for revision in ["s390x", entries[1]["digest"].as_str().unwrap_or_default()] {
+        let url = format!("https://{host}/v2/{REPOSITORY}/manifests/{revision}");
+        let report = run(cluster.nydusctl(0, "preheat")?.arg(url).env("DOCKER_AUTH_CONFIG", login.to_string()))?;
+        ensure!(report.contains("18.0 MiB, on 3 of 3 nodes"), "{report}");
+    }
     Ok(())
 }
 

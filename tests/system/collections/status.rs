@@ -1,5 +1,6 @@
 //! Preheating of models and files, and what the status page and `nydusctl top` then show.
 
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::hub::TOKEN;
 use nydus_tests::needs::{met, program, skip_optional};
 
@@ -42,6 +43,34 @@ fn fill(site: &Site, member: &Member) -> Result<[String; 2]> {
     member.refuses(&["preheat", "hf://org/private"], "credential")?;
     member.run(&["preheat", "hf://org/private", "--credential-file", "token"])?;
     Ok([file, format!("hf://org/private@{}", &commit[..7])])
+}
+
+#[test]
+fn preheat_passes_over_absent_foreign_layers() -> Result<()> {
+    const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+    const FOREIGN: &str = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip";
+    const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+    let registry = MockRegistry::start();
+    let mut site = Site::new("foreign")?;
+    let member = site.join(&format!("[[registry]]\nname = {:?}\nurl = {:?}", registry.host, registry.url()))?;
+    let repository = registry.repository("team/app");
+    let config = repository.blob("application/vnd.oci.image.config.v1+json", b"{}");
+    let url = |tag: &str, kind: &str, urls: &[String]| {
+        let digest = format!("sha256:{}", "5".repeat(64));
+        let absent = serde_json::json!({"mediaType": kind, "digest": digest, "size": 9, "urls": urls});
+        let layers = [absent, repository.blob(FOREIGN, &[1; 30]), repository.blob(LAYER, &[2; 400])];
+        repository.document_as(
+            tag,
+            MANIFEST,
+            &serde_json::json!({"schemaVersion": 2, "config": config, "layers": layers}),
+        );
+        format!("{}/v2/team/app/manifests/{tag}", registry.url())
+    };
+    for url in [url("typed", FOREIGN, &[]), url("linked", LAYER, &[site.files.server.url()])] {
+        let report = member.json(&["preheat", &url])?;
+        ensure!(report["size"] == 432, "{report}");
+    }
+    member.refuses(&["preheat", &url("broken", LAYER, &[])], "404")
 }
 
 #[test]

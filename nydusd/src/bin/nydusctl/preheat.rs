@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::bail;
 use clap::Args;
 use nydus_control::socket::collections::Line;
-use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
+use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State, image_of_manifest_url};
 use nydus_host::space::Size;
 
 use crate::cache::{places, terminal};
@@ -64,7 +64,9 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let Options { url, nodes: Nodes(nodes), zone, platform, index, login, place, snapshotter_config } = options;
     let indexes = index || places::indexes_plain_images(snapshotter_config)?;
-    let (mirror, mut screen) = (place.mirror()?.with(login.credential(&url)?), Screen::new());
+    let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
+    let mirror = place.mirror()?.with(login.credential(image.as_ref().unwrap_or(&url))?);
+    let mut screen = Screen::new();
     let show = |line| {
         if let Line::Update(report) = line {
             screen.show(&report);

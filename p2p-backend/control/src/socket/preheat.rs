@@ -60,3 +60,15 @@ pub enum State {
     Unsupported,
     Failed(String),
 }
+
+/// Returns the name of the image for `http[s]://REGISTRY/v2/REPOSITORY/manifests/TAG|DIGEST`, the form of Dragonfly's preheat jobs.
+pub fn image_of_manifest_url(url: &str) -> Option<String> {
+    let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
+    let (registry, path) = rest.split(['?', '#']).next()?.split_once('/')?;
+    let (repository, revision) = path.strip_prefix("v2/")?.rsplit_once("/manifests/")?;
+    let revision = revision.replace("%3A", ":").replace("%3a", ":");
+    let separator = if revision.contains(':') { '@' } else { ':' };
+    // In a name, any other host would stand for an account on Docker Hub.
+    let is_registry = registry.contains(['.', ':']) || registry == "localhost";
+    (is_registry && !revision.contains('/')).then(|| format!("{registry}/{repository}{separator}{revision}"))
+}
