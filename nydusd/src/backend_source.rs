@@ -26,8 +26,9 @@ use crate::api::client::{Client, ClientError, with_query};
 /// The environment variable for `--backend-source`.
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
-/// The snapshotter may have to run a credential helper that calls a cloud service.
-const TIMEOUT: Duration = Duration::from_secs(8);
+const LIST_TIMEOUT: Duration = Duration::from_secs(8);
+/// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait earlier.
+const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(100);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -94,7 +95,9 @@ impl BackendSource {
         let renewing = mount.clone();
         let own = CredentialSource::new(move || {
             let mount = renewing.clone();
-            async move { credential(&mount.get("", &[]).await.map_err(|error| error.to_string())?) }
+            async move {
+                credential(&mount.get_with_retry("", &[], CREDENTIAL_TIMEOUT).await.map_err(|error| error.to_string())?)
+            }
         });
         own.with_alternatives(move || mount.clone().alternatives())
     }
@@ -109,13 +112,13 @@ struct ImageClient {
 }
 
 impl ImageClient {
-    async fn get(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+    async fn get(&self, route: &str, query: &[(&str, &str)], timeout: Duration) -> Result<Value, ClientError> {
         // The first parameter is the repository.
         let key = format!("{route} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
         let path = with_query(&format!("{}{route}", self.source.path), &query);
         let response =
-            Client::new(&self.source.socket).with_timeout(TIMEOUT).raw(Method::GET, &path, bytes::Bytes::new()).await;
+            Client::new(&self.source.socket).with_timeout(timeout).raw(Method::GET, &path, bytes::Bytes::new()).await;
         let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
         match response {
             Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
@@ -124,10 +127,15 @@ impl ImageClient {
     }
 
     /// As [`Self::get`], but waits for a restarting snapshotter: the read would fail without the response.
-    async fn get_with_retry(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
-        let deadline = Instant::now() + TIMEOUT;
+    async fn get_with_retry(
+        &self,
+        route: &str,
+        query: &[(&str, &str)],
+        timeout: Duration,
+    ) -> Result<Value, ClientError> {
+        let deadline = Instant::now() + timeout;
         loop {
-            match self.get(route, query).await {
+            match self.get(route, query, timeout).await {
                 Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -137,7 +145,7 @@ impl ImageClient {
     }
 
     async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
-        match self.get_with_retry("/alternatives", &[]).await {
+        match self.get_with_retry("/alternatives", &[], LIST_TIMEOUT).await {
             Ok(list) => alternatives(list, |repository| self.clone().credentials_of(repository)),
             // Other snapshotters have no such route.
             Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Vec::new()),
@@ -153,7 +161,10 @@ impl ImageClient {
                 // Every request but the first follows a rejected credential.
                 let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
-                let section = mount.get_with_retry("/credential", &query).await.map_err(|error| error.to_string())?;
+                let section = mount
+                    .get_with_retry("/credential", &query, CREDENTIAL_TIMEOUT)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 answered.store(true, Ordering::Relaxed);
                 credential(&section)
             }

@@ -2,4 +2,6 @@
 
 pub mod credentials;
 pub mod keychain;
+mod lookups;
 pub mod providers;
+pub(crate) mod search;

@@ -21,8 +21,8 @@ use tokio::net::UnixStream;
 use tokio::sync::{RwLock, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::credentials::ResolvedCredential;
 use crate::auth::keychain::Keychain;
+use crate::auth::search::Search;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::repositories::Repositories;
@@ -128,7 +128,7 @@ struct Inner {
     daemons: Mutex<HashMap<String, Arc<Daemon>>>,
     attempts: Mutex<HashMap<u64, MountAttempt>>,
     /// The credentials that the registry rejected, by image.
-    rejected_credentials: Mutex<HashMap<u64, Vec<ResolvedCredential>>>,
+    rejected_credentials: Mutex<HashMap<u64, Search>>,
     tried_credentials: sources::TriedCredentials,
     outlines: sources::Outlines,
     repositories: Arc<Repositories>,

@@ -91,8 +91,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
-    let providers = providers.map(|[file, programs]| Providers::load(&file, &programs)).transpose();
-    let keychain = Keychain::with_providers(providers.context("reading kubelet's credential providers")?);
+    let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
     let settings = daemons::Settings {
         nydusd,
         mode: config.mode,

@@ -49,7 +49,16 @@ impl From<&PullSecret> for ResolvedCredential {
     }
 }
 
-/// Resolves the credential for a mount. The result of a slow helper is left to [`find_other`].
+impl From<ResolvedCredential> for PullSecret {
+    fn from(credential: ResolvedCredential) -> Self {
+        match credential {
+            ResolvedCredential::Basic { user, password } => Self { user, secret: password },
+            ResolvedCredential::Token(secret) => Self { user: String::new(), secret },
+        }
+    }
+}
+
+/// Resolves the credential for a mount. A slow helper is waited for only after a rejection ([`super::search`]).
 pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
     from_labels.map(ResolvedCredential::from).or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
 }
@@ -101,7 +110,7 @@ pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCrede
     pulls.iter().map(ResolvedCredential::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
 }
 
-fn from_docker(registry: &str) -> Option<ResolvedCredential> {
+pub(super) fn from_docker(registry: &str) -> Option<ResolvedCredential> {
     match Credential::from_docker_config(registry) {
         Ok(Credential::Basic { user, password }) => return Some(ResolvedCredential::Basic { user, password }),
         Ok(Credential::Bearer(token)) => return Some(ResolvedCredential::Token(token)),

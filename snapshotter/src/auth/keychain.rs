@@ -6,50 +6,76 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use nydus_registry::registry::Reference;
 
-use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, lookup_with_timeout};
+use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, from_docker, lookup_with_timeout};
+use crate::auth::lookups::{Lookup, Lookups};
 use crate::auth::providers::Providers;
 use crate::kubernetes::secrets::Secrets;
 use crate::labels::PullSecret;
 
 /// The latest secret of each repository and user, kubelet's credential providers, and the watched Secrets. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Keychain(Arc<Mutex<HashMap<(String, String), PullSecret>>>, Option<Arc<Providers>>, Arc<Secrets>);
+pub struct Keychain {
+    pulled: Arc<Mutex<HashMap<(String, String), PullSecret>>>,
+    providers: Option<Arc<Providers>>,
+    secrets: Arc<Secrets>,
+    lookups: Arc<Lookups>,
+}
 
 impl Keychain {
     /// Creates an empty keychain with these credential providers.
     pub fn with_providers(providers: Option<Providers>) -> Self {
-        Self(Arc::default(), providers.map(Arc::new), Arc::default())
+        Self { providers: providers.map(Arc::new), ..Self::default() }
     }
 
     pub(crate) fn secrets(&self) -> &Arc<Secrets> {
-        &self.2
+        &self.secrets
     }
 
-    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, kubelet's, those of earlier `pulls`, the
-    /// latest that kubelet has shown the registry for the same users, and the other Secrets. kubelet's is never older than those of the pulls.
+    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, that of the last pull, the latest that
+    /// kubelet has shown the registry for the same users, those of earlier `pulls`, and the other Secrets.
     pub(crate) fn candidates(
         &self,
         image: &Reference,
         pulls: Vec<PullSecret>,
         rejected: &[ResolvedCredential],
     ) -> Vec<PullSecret> {
-        let [successors, others] = self.2.find(image, rejected);
+        let [successors, others] = self.secrets.find(image, rejected);
         let own: Vec<PullSecret> = self.find(image).into_iter().chain(pulls).collect();
         let rotated: Vec<_> = own.iter().filter_map(|old| self.lock().get(&user_key(image, old)?).cloned()).collect();
-        successors
-            .into_iter()
-            .chain(own.iter().cloned())
-            .chain(rotated.into_iter().filter(|new| !own.contains(new)))
-            .chain(others)
-            .collect()
+        let (last, earlier) = own.split_at(own.len().min(1));
+        let rotated = rotated.into_iter().filter(|new| !last.contains(new));
+        successors.into_iter().chain(last.to_vec()).chain(rotated).chain(earlier.to_vec()).chain(others).collect()
+    }
+
+    /// Asks the providers and Docker's configuration anew, and returns the first credential that is not `rejected`. Blocks.
+    pub(super) fn fresh(
+        &self,
+        image: &Reference,
+        rejected: &[ResolvedCredential],
+        timeout: Duration,
+    ) -> Option<ResolvedCredential> {
+        let registry = image.registry().to_owned();
+        let name = format!("{registry}/{}", image.repository());
+        let mut lookups = Vec::new();
+        if let Some(providers) = &self.providers {
+            for (index, provider) in providers.matching(&name).into_iter().enumerate() {
+                let key = format!("{name} {index} {}", provider.name);
+                let providers = providers.clone();
+                let name = name.clone();
+                lookups.push(Lookup { key, run: Arc::new(move || providers.renew(&provider, &name)) });
+            }
+        }
+        lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || Vec::from_iter(from_docker(&registry))) });
+        self.lookups.first(&lookups, rejected, timeout)
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.
     pub fn provided(&self, image: &Reference) -> Option<ResolvedCredential> {
-        self.1.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
+        self.providers.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
     }
 
     /// Like [`Self::provided`], but waits only as long as a mount may.
@@ -70,7 +96,7 @@ impl Keychain {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<(String, String), PullSecret>> {
-        self.0.lock().expect("not poisoned")
+        self.pulled.lock().expect("not poisoned")
     }
 }
 
@@ -108,7 +134,7 @@ mod tests {
         keychain.keep(&reference("r.example/b"), secret("ann", "new"));
         keychain.keep(&reference("r.example/c"), secret("bob", "his"));
         keychain.keep(&reference("q.example/a"), secret("ann", "elsewhere"));
-        let found = keychain.candidates(&reference("r.example/a"), Vec::new(), &[]);
-        assert_eq!(found, [secret("ann", "old"), secret("ann", "new")]);
+        let found = keychain.candidates(&reference("r.example/a"), vec![secret("eve", "older")], &[]);
+        assert_eq!(found, [secret("ann", "old"), secret("ann", "new"), secret("eve", "older")]);
     }
 }

@@ -2,21 +2,28 @@
 //!
 //! Like kubelet, the snapshotter runs the providers whose `matchImages` match an image. It needs them when kubelet does not pull: after a
 //! reboot, or when a password has expired. A response is cached for the duration that it specifies.
+//!
+//! The configuration is read for each lookup, because a cloud's agent may write it after the snapshotter has started.
+
+mod config;
 
 use std::collections::{BTreeMap, HashMap};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
 use nydus_host::{input, text};
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
+use crate::kubernetes::secrets;
+use config::{Configuration, Provider, Variable};
 
-/// The limit for one provider, which calls a cloud API while a read waits.
-const RUN_TIMEOUT: Duration = Duration::from_secs(10);
-const API_VERSION: &str = "credentialprovider.kubelet.k8s.io/v1";
+/// The limit for one provider, as in kubelet.
+pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The providers cannot be loaded. The message completes "reading kubelet's credential providers".
 #[derive(Debug, thiserror::Error)]
@@ -39,32 +46,6 @@ pub enum ProvidersError {
     },
 }
 
-/// `CredentialProviderConfig`, the file of kubelet's `--image-credential-provider-config`.
-#[derive(Debug, Deserialize)]
-struct ProviderConfig {
-    #[serde(default)]
-    providers: Vec<Provider>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Provider {
-    name: String,
-    match_images: Vec<String>,
-    default_cache_duration: String,
-    api_version: String,
-    #[serde(default)]
-    args: Option<Vec<String>>,
-    #[serde(default)]
-    env: Option<Vec<Variable>>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct Variable {
-    name: String,
-    value: String,
-}
-
 /// `CredentialProviderResponse`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -74,96 +55,115 @@ struct ProviderResponse {
     #[serde(default)]
     cache_duration: Option<String>,
     #[serde(default)]
-    auth: Option<BTreeMap<String, AuthConfig>>,
+    auth: Option<Accounts>,
 }
 
 #[derive(Clone, Deserialize)]
 struct AuthConfig {
-    username: String,
-    password: String,
+    username: Option<String>,
+    password: Option<String>,
 }
 
+/// By the pattern of their images.
+type Accounts = BTreeMap<String, AuthConfig>;
+
 struct CacheEntry {
-    accounts: BTreeMap<String, AuthConfig>,
+    accounts: Accounts,
     expires: Instant,
 }
 
 /// The providers of this node.
 pub struct Providers {
-    all: Vec<Provider>,
+    config: PathBuf,
     programs: PathBuf,
-    cache: Mutex<HashMap<(usize, String), CacheEntry>>,
+    /// By provider, and by image, registry or nothing.
+    cache: Mutex<HashMap<(String, String), CacheEntry>>,
+    logged_problems: Mutex<Vec<String>>,
 }
 
 impl std::fmt::Debug for Providers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Providers").field("all", &self.all).field("programs", &self.programs).finish_non_exhaustive()
+        f.debug_struct("Providers")
+            .field("config", &self.config)
+            .field("programs", &self.programs)
+            .finish_non_exhaustive()
     }
 }
 
 impl Providers {
-    /// Reads kubelet's YAML or JSON configuration. `programs` is the directory of the providers.
+    /// Takes kubelet's configuration, which need not exist yet, and the directory of the providers.
+    pub fn new(config: &Path, programs: &Path) -> Self {
+        Self {
+            config: config.to_owned(),
+            programs: programs.to_owned(),
+            cache: Mutex::default(),
+            logged_problems: Mutex::default(),
+        }
+    }
+
+    /// Like [`Self::new`], but fails unless the configuration has a valid provider.
     pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
-        let invalid = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
-        let text = input::read_text(file, input::MAX_CONFIG)
-            .map_err(|source| ProvidersError::Read { path: file.to_owned(), source })?;
-        let read: ProviderConfig = serde_saphyr::from_str(&text).map_err(|error| invalid(without_content(&error)))?;
-        if read.providers.is_empty() {
-            return Err(invalid("`providers` is empty".to_owned()));
+        let Configuration { providers, problems } = Configuration::read(file);
+        match problems.into_iter().next() {
+            Some(problem) if providers.is_empty() => Err(problem),
+            _ => Ok(Self::new(file, programs)),
         }
-        for provider in &read.providers {
-            let Provider { name, api_version, match_images, default_cache_duration, .. } = provider;
-            if name.is_empty() || name == "." || name == ".." || name.contains([' ', '/', '\\']) {
-                return Err(invalid(format!("invalid provider name `{name}`: use a file name without a path")));
+    }
+
+    /// Describes each provider, or says why it cannot run.
+    pub fn check(&self) -> Vec<Result<String, ProvidersError>> {
+        let Configuration { providers, problems } = Configuration::read(&self.config);
+        let describe = |Provider { name, token_attributes, .. }| {
+            let path = self.programs.join(&name);
+            match path.metadata() {
+                Err(source) => Err(ProvidersError::Read { path, source }),
+                Ok(file) if !file.is_file() || file.permissions().mode() & 0o111 == 0 => {
+                    Err(ProvidersError::Odd { path, why: "it is not executable".to_owned() })
+                }
+                Ok(_) if token_attributes.is_some() => Ok(format!("{name} (without a service account's token)")),
+                Ok(_) => Ok(name),
             }
-            if api_version != API_VERSION {
-                return Err(invalid(format!("provider {name} uses `{api_version}`: only {API_VERSION} is supported")));
-            }
-            if match_images.is_empty() || match_images.iter().any(String::is_empty) {
-                return Err(invalid(format!("`matchImages` of provider {name} is empty")));
-            }
-            parse_duration("defaultCacheDuration", default_cache_duration)
-                .map_err(|why| invalid(format!("provider {name}: {why}")))?;
-        }
-        Ok(Self { all: read.providers, programs: programs.to_owned(), cache: Mutex::default() })
+        };
+        providers.into_iter().map(describe).chain(problems.into_iter().map(Err)).collect()
     }
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
     pub fn find(&self, image: &str) -> Option<ResolvedCredential> {
-        let mut accounts = BTreeMap::new();
-        for (index, provider) in self.all.iter().enumerate() {
-            if provider.match_images.iter().any(|pattern| matches_image(pattern, image)) {
-                // For the same pattern, the first provider wins.
-                for (pattern, account) in self.accounts(index, provider, image) {
-                    accounts.entry(pattern).or_insert(account);
-                }
-            }
-        }
-        // In reverse order, a longer and more specific pattern comes first.
-        let best = accounts.into_iter().rev().find(|(pattern, _)| matches_image(pattern, image));
-        best.map(|(_, AuthConfig { username, password })| ResolvedCredential::Basic { user: username, password })
+        let accounts = |provider: Provider| self.cached(&provider, image).unwrap_or_else(|| self.ask(&provider, image));
+        credentials(self.matching(image).into_iter().flat_map(accounts), image).into_iter().next()
     }
 
-    fn cache(&self) -> MutexGuard<'_, HashMap<(usize, String), CacheEntry>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the providers of an image.
+    pub(super) fn matching(&self, image: &str) -> Vec<Provider> {
+        let Configuration { mut providers, problems } = Configuration::read(&self.config);
+        let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        let logged = std::mem::replace(&mut *lock(&self.logged_problems), problems.clone());
+        for why in problems.iter().filter(|why| !logged.contains(why)) {
+            tracing::warn!(why, "skipping a kubelet credential provider");
+        }
+        providers.retain(|provider| provider.match_images.iter().any(|pattern| matches_image(pattern, image)));
+        providers
     }
 
-    fn accounts(&self, index: usize, provider: &Provider, image: &str) -> BTreeMap<String, AuthConfig> {
-        let registry = image.split('/').next().unwrap_or_default();
-        {
-            let mut cache = self.cache();
-            cache.retain(|_, cache| Instant::now() < cache.expires);
-            for key in [image, registry, ""] {
-                if let Some(cache) = cache.get(&(index, key.to_owned())) {
-                    return cache.accounts.clone();
-                }
-            }
-        }
+    /// Runs a provider although its last response is cached: a password may end before that does.
+    pub(super) fn renew(&self, provider: &Provider, image: &str) -> Vec<ResolvedCredential> {
+        credentials(self.ask(provider, image), image)
+    }
+
+    fn cached(&self, provider: &Provider, image: &str) -> Option<Accounts> {
+        let mut cache = lock(&self.cache);
+        cache.retain(|_, cache| Instant::now() < cache.expires);
+        let entry = |key: &str| cache.get(&(provider.name.clone(), key.to_owned()));
+        [image, registry_of(image), ""].into_iter().find_map(entry).map(|entry| entry.accounts.clone())
+    }
+
+    /// Runs a provider, and caches its response. If it fails, the cached one is returned.
+    fn ask(&self, provider: &Provider, image: &str) -> Accounts {
         let response = match run(provider, &self.programs.join(&provider.name), image) {
             Ok(response) => response,
             Err(why) => {
                 tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
-                return BTreeMap::new();
+                return self.cached(provider, image).unwrap_or_default();
             }
         };
         let accounts = response.auth.unwrap_or_default();
@@ -179,7 +179,7 @@ impl Providers {
             .unwrap_or_default();
         let key = match response.cache_key_type.as_str() {
             "Image" => image,
-            "Registry" => registry,
+            "Registry" => registry_of(image),
             "Global" => "",
             _ => return accounts,
         };
@@ -188,36 +188,50 @@ impl Providers {
             && let Some(expires) = Instant::now().checked_add(ttl)
         {
             let cache = CacheEntry { accounts: accounts.clone(), expires };
-            self.cache().insert((index, key.to_owned()), cache);
+            lock(&self.cache).insert((provider.name.clone(), key.to_owned()), cache);
         }
         accounts
     }
+}
+
+fn registry_of(image: &str) -> &str {
+    image.split('/').next().unwrap_or_default()
+}
+
+/// Returns the accounts that match an image, in the order in which kubelet tries them.
+fn credentials(accounts: impl IntoIterator<Item = (String, AuthConfig)>, image: &str) -> Vec<ResolvedCredential> {
+    let mut accounts =
+        Vec::from_iter(accounts.into_iter().map(|(server, account)| (secrets::pattern(&server), account)));
+    accounts.retain(|(pattern, _)| matches_image(pattern, image));
+    // In reverse order, a longer and more specific pattern comes first.
+    accounts.sort_by(|one, other| other.0.cmp(&one.0));
+    let credential = |(_, AuthConfig { username, password })| {
+        let user = username.unwrap_or_default();
+        let password = password.unwrap_or_default();
+        // An empty account stands for anonymous access.
+        (!user.is_empty() || !password.is_empty()).then_some(ResolvedCredential::Basic { user, password })
+    };
+    accounts.into_iter().filter_map(credential).collect()
 }
 
 /// Runs a provider for an image.
 fn run(provider: &Provider, program: &Path, image: &str) -> Result<ProviderResponse, String> {
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
-    command.envs(provider.env.iter().flatten().map(|Variable { name, value }| (name, value)));
-    let request = serde_json::json!({ "apiVersion": API_VERSION, "kind": "CredentialProviderRequest", "image": image });
+    command.envs(
+        provider.env.iter().flatten().map(|Variable { name, value }| (name, value.as_deref().unwrap_or_default())),
+    );
+    let request =
+        serde_json::json!({ "apiVersion": provider.api_version, "kind": "CredentialProviderRequest", "image": image });
     let output = input::run(&mut command, request.to_string().as_bytes(), RUN_TIMEOUT);
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     if !output.status.success() {
-        return Err(format!("it exited with {}", output.status));
+        let hint = provider
+            .token_attributes
+            .map_or("", |_| "; it gets no service account's token, so let the node's own identity read the image");
+        return Err(format!("it exited with {}{hint}", output.status));
     }
     text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
-}
-
-/// Describes a YAML error by its position only. The parser quotes lines and values, and `env` and `args` hold secrets.
-fn without_content(error: &serde_saphyr::Error) -> String {
-    let message = error.without_snippet().to_string();
-    let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'));
-    let what = missing
-        .map_or("invalid YAML, or a value of the wrong type".to_owned(), |(key, _)| format!("missing field `{key}`"));
-    match error.location() {
-        Some(at) => format!("{what} at line {}, column {}", at.line(), at.column()),
-        None => what,
-    }
 }
 
 /// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path is a prefix.
@@ -249,7 +263,7 @@ fn parse_duration(key: &str, text: &str) -> Result<Duration, String> {
     // humantime rejects some of Go's fractions: `.5s`, `1.s`, and inexact ones such as `0.001h`. So it parses the units, and
     // each number scales its unit.
     let sum = || {
-        let (mut rest, mut seconds) = (text.trim(), None);
+        let (mut rest, mut seconds) = (text.trim().trim_start_matches('+'), None);
         if rest == "0" {
             return Some(Duration::ZERO);
         }
@@ -267,8 +281,6 @@ fn parse_duration(key: &str, text: &str) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
 
     #[test]
@@ -305,6 +317,44 @@ mod tests {
     }
 
     #[test]
+    fn directory_with_bad_providers_keeps_the_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = dir.path().join("config");
+        let providers = Providers::new(&config, Path::new("/bin"));
+        assert_eq!(providers.find("docker.io/v1beta1"), None);
+
+        // It answers only a request of its own version.
+        let provider = |name: &str, version: &str| {
+            let auth =
+                serde_json::json!({"auth": {"https://index.docker.io/v1/": {"username": version}, "docker.io/v": {}}});
+            serde_json::json!({
+                "name": name, "matchImages": [format!("docker.io/{version}")], "defaultCacheDuration": "+1m",
+                "apiVersion": format!("credentialprovider.kubelet.k8s.io/{version}"), "env": [{"name": "EMPTY"}],
+                "args": ["-c", format!("grep -q 'k8s.io/{version}\"' && echo '{auth}'")],
+                "tokenAttributes": {"requireServiceAccount": false},
+            })
+        };
+        let bad = [provider("sh", "v9"), provider("no-such-provider", "v1"), provider("false", "v1")];
+        std::fs::create_dir_all(config.join("nested.yaml")).expect("made");
+        for (name, content) in [
+            ("1.yaml", "[".to_owned()),
+            (
+                "2.json",
+                format!("{{\n\t\"providers\": [{}, {}, {}, {}]}}", bad[0], bad[1], bad[2], provider("sh", "v1beta1")),
+            ),
+            ("3.yml", format!("---\nproviders:\n- {}\n---\n", provider("sh", "v1alpha1"))),
+            ("4.yaml.orig", "[".to_owned()),
+        ] {
+            std::fs::write(config.join(name), content).expect("written");
+        }
+        for version in ["v1beta1", "v1alpha1"] {
+            let wanted = ResolvedCredential::Basic { user: version.into(), password: String::new() };
+            assert_eq!(providers.find(&format!("docker.io/{version}")), Some(wanted));
+        }
+        assert_eq!(providers.check().iter().filter(|provider| provider.is_err()).count(), 3);
+    }
+
+    #[test]
     fn provider_runs_and_response_is_cached() {
         let dir = tempfile::tempdir().expect("a directory");
         let (file, program) = (dir.path().join("config.yaml"), dir.path().join("cloud"));
@@ -329,10 +379,10 @@ mod tests {
 
         for (from, to, named) in [
             ("name: cloud", "name: ../cloud", "../cloud"),
-            ("io/v1\n    args", "io/v1beta1\n    args", "v1beta1"),
+            ("io/v1\n    args", "io/v9\n    args", "v9"),
             ("12h", "long", "defaultCacheDuration"),
             ("providers:", "others:", "providers"),
-            ("- name: cloud", "- title: cloud", "missing field `name`"),
+            ("- name: cloud", "- title: cloud", "`name`"),
             ("value: me}", "value: hunter2", "line 1"),
             ("{name: WHO, value: me}", "WHO=hunter2", "line 12"),
         ] {

@@ -1,58 +1,74 @@
 //! Renews the pull credential of a mounted image.
 //!
 //! nydusd sends this request only after a rejection, so the credential in the image's configuration file is the rejected one. Its
-//! replacement comes from watched Secrets, kubelet's pull secrets, the labels of later pulls of the repository, or Docker's configuration. It is returned,
-//! and written to the file for a restarted nydusd. Once all credentials are rejected, the list of rejections is cleared, because a registry
-//! may accept one again.
+//! replacement ([`Search`]) is returned, and written to the file for a restarted nydusd.
 
+use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::auth::credentials;
+use crate::auth::credentials::ResolvedCredential;
+use crate::auth::search::Search;
 use crate::daemons::template;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
 use crate::repositories::name_of;
-use crate::status::SnapshotError;
+use crate::status::{SnapshotError, full_text};
+
+/// The outcome of a search, which nydusd does not know yet.
+struct Renewal {
+    reference: Reference,
+    search: Search,
+    found: Option<ResolvedCredential>,
+}
 
 impl Daemons {
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
     /// there is one; `None` if there is no such image.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
-        let inner = self.inner.clone();
-        let work = tokio::task::spawn_blocking(move || inner.backend(&name, &mountpoint));
-        work.await.map_err(|error| SnapshotError::Task(error.to_string()))?
+        let asked = (name.clone(), mountpoint.clone());
+        let renewal = self.inner.blocking(move |inner| inner.find_renewal(&asked.0, &asked.1)).await?;
+        // Not reached if nydusd has stopped waiting. Its next request would otherwise reject a credential that it has never had.
+        self.inner.blocking(move |inner| inner.backend(&name, &mountpoint, renewal)).await
     }
 }
 
 impl Inner {
-    fn backend(&self, name: &str, mountpoint: &str) -> Result<Option<Value>, SnapshotError> {
-        let Some((instance, _)) = self.image_at(name, mountpoint)? else { return Ok(None) };
-        let image = instance.id;
+    fn mounted_template(&self, name: &str, image: u64) -> Result<Template, SnapshotError> {
+        Template::load(&self.layout.image_config(name, image))
+            .map_err(|error| ServeError::from(template::ConfigureError::from(error)).status(image))
+    }
 
-        let file = self.layout.image_config(name, image);
-        let failed = |error: ServeError| error.status(image);
-        let mut template =
-            Template::load(&file).map_err(|error| failed(template::ConfigureError::from(error).into()))?;
-        let reference = instance.image.and_then(|image| image.parse::<Reference>().ok());
-        if template.backend_type() == Some(BackendKind::Registry)
-            && let Some(reference) = reference
-        {
-            let refused = self.record_rejection(image, template::credential(&template));
-            let pulls = self.settings.keychain.candidates(&reference, self.pulls_of(&reference)?, &refused);
-            let found = credentials::find_other(&pulls, reference.registry(), &refused);
-            let provided = || self.settings.keychain.provided(&reference).filter(|found| !refused.contains(found));
-            match found.or_else(provided) {
+    /// Changes nothing. Returns `None` unless the image is read from a registry.
+    fn find_renewal(&self, name: &str, mountpoint: &str) -> Result<Option<Renewal>, SnapshotError> {
+        let Some((instance, _)) = self.image_at(name, mountpoint)? else { return Ok(None) };
+        let template = self.mounted_template(name, instance.id)?;
+        let image = instance.image.filter(|_| template.backend_type() == Some(BackendKind::Registry));
+        let Some(reference) = image.and_then(|image| image.parse::<Reference>().ok()) else { return Ok(None) };
+        let mut search = lock(&self.rejected_credentials).get(&instance.id).cloned().unwrap_or_default();
+        let pulls = self.pulls_of(&reference)?;
+        let found = search.next(&self.settings.keychain, &reference, pulls, template::credential(&template));
+        Ok(Some(Renewal { reference, search, found }))
+    }
+
+    fn backend(&self, name: &str, mountpoint: &str, renewal: Option<Renewal>) -> Result<Option<Value>, SnapshotError> {
+        let Some((Instance { id: image, .. }, _)) = self.image_at(name, mountpoint)? else { return Ok(None) };
+        let mut template = self.mounted_template(name, image)?;
+        if let Some(Renewal { reference, search, found }) = renewal {
+            lock(&self.rejected_credentials).insert(image, search);
+            match found {
                 Some(found) => {
                     template::set_credential(&mut template, &found);
-                    template::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
+                    // A full disk must not fail the read.
+                    if let Err(error) = template::write(&self.layout.image_config(name, image), &template.to_json()) {
+                        tracing::warn!(image, error = full_text(&error), "cannot save the new pull credential");
+                    }
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
                 None => {
-                    self.rejected_credentials().remove(&image);
                     tracing::warn!(
                         image, %reference,
                         "registry rejected the pull credential, and no other was found: log in again as root, or pull \
@@ -74,24 +90,6 @@ impl Inner {
         let Ok(image) = number.parse::<u64>() else { return Ok(None) };
         let instance = self.meta.instance(image)?.filter(|instance| instance.daemon == name);
         Ok(instance.zip(self.meta.by_id(image)?))
-    }
-
-    /// Records that `credential` was rejected, and returns all rejected ones.
-    fn record_rejection(
-        &self,
-        image: u64,
-        credential: Option<credentials::ResolvedCredential>,
-    ) -> Vec<credentials::ResolvedCredential> {
-        let mut all = self.rejected_credentials();
-        let refused = all.entry(image).or_default();
-        refused.extend(credential.filter(|found| !refused.contains(found)));
-        refused.clone()
-    }
-
-    fn rejected_credentials(
-        &self,
-    ) -> std::sync::MutexGuard<'_, std::collections::HashMap<u64, Vec<credentials::ResolvedCredential>>> {
-        self.rejected_credentials.lock().expect("not poisoned")
     }
 
     /// Returns the secrets of all pulls of the same repository, the latest first.

@@ -17,7 +17,8 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError, bootstrap};
-use crate::auth::credentials::{self, ResolvedCredential};
+use crate::auth::credentials::ResolvedCredential;
+use crate::auth::search::Search;
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
@@ -29,14 +30,17 @@ type Result<T, E = SnapshotError> = std::result::Result<T, E>;
 
 /// The credentials that nydusd has tried, by image and repository.
 #[derive(Default)]
-pub(super) struct TriedCredentials(Mutex<HashMap<(u64, String), Vec<ResolvedCredential>>>);
+pub(super) struct TriedCredentials(Mutex<HashMap<(u64, String), Tried>>);
+
+/// With the credential that nydusd has now.
+type Tried = (Search, Option<ResolvedCredential>);
 
 impl TriedCredentials {
     pub(super) fn forget(&self, image: u64) {
         self.lock().retain(|(of, _), _| *of != image);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<ResolvedCredential>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Tried>> {
         self.0.lock().expect("not poisoned")
     }
 }
@@ -231,36 +235,32 @@ impl Inner {
         template
     }
 
-    /// Picks a credential for the repository, in the same order as a mount. Starts over once all are rejected, because a registry may
-    /// accept one again.
+    /// Picks a credential for the repository, first that of its last pull.
     pub(super) fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
         let RemoteSource { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
-        let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
+        let mut pulls: Vec<_> = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
         let key = (image, name_of(&reference));
-        let mut tried = self.tried_credentials.lock().remove(&key).filter(|_| refused).unwrap_or_default();
-        let pulls = self.settings.keychain.candidates(&reference, pulls, &tried);
-        let untried = |found: &ResolvedCredential| !tried.contains(found);
-        let found = credentials::find_other(&pulls, reference.registry(), &tried)
-            .or_else(|| self.settings.keychain.provided(&reference).filter(untried))
-            .or_else(|| template::credential(&template).filter(untried));
-        match found {
-            Some(found) => tried.push(found),
-            None if refused => {
-                tracing::warn!(
-                    image,
-                    repository = key.1,
-                    "registry rejected the pull credential, and no other was found: log in again as root, or pull the \
-                     image again"
-                );
-                tried.truncate(1);
-            }
-            None => {}
+        let tried = self.tried_credentials.lock().get(&key).filter(|_| refused).cloned();
+        let (mut search, current) = tried.unwrap_or_default();
+        let keychain = &self.settings.keychain;
+        let pulled = keychain.find(&reference).or(pulls.first().cloned()).filter(|_| !refused);
+        pulls.extend(template::credential(&template).map(PullSecret::from));
+        let found =
+            pulled.as_ref().map(Into::into).or_else(|| search.next(keychain, &reference, pulls, current.clone()));
+        if refused && found.is_none() {
+            tracing::warn!(
+                image,
+                repository = key.1,
+                "registry rejected the pull credential, and no other was found: log in again as root, or pull the \
+                 image again"
+            );
         }
-        if let Some(found) = tried.last() {
-            template::set_credential(&mut template, found);
+        let current = found.or(current);
+        if let Some(current) = &current {
+            template::set_credential(&mut template, current);
         }
-        self.tried_credentials.lock().insert(key, tried);
+        self.tried_credentials.lock().insert(key, (search, current));
         Ok(json!({"type": "registry", "config": template.backend_table()}))
     }
 

@@ -185,7 +185,7 @@ fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
 }
 
 /// Turns a server of a Docker configuration into a pattern for image names.
-fn pattern(server: &str) -> String {
+pub(crate) fn pattern(server: &str) -> String {
     let server = server.split_once("://").map_or(server, |(_, rest)| rest);
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
     let host = host.to_ascii_lowercase();

@@ -12,6 +12,7 @@ mod kubernetes;
 mod nerdctl;
 #[path = "../../../tests/harness/procfs.rs"]
 mod procfs;
+mod providers;
 mod readability;
 mod renewal;
 mod unusual_clients;

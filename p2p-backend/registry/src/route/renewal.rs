@@ -1,7 +1,7 @@
 //! Renews a pull credential that the registry refuses.
 //!
 //! A container outlives the credential that its image was pulled with. A refused read therefore asks the credential
-//! provider once; concurrent readers share the result, and lookups are at least a second apart. If the credential has
+//! provider; concurrent readers share the result, and lookups are at least a second apart. If the credential has
 //! changed, it replaces the old one and the read is retried; otherwise the refusal stands.
 
 use std::fmt;
@@ -17,8 +17,8 @@ use super::alternatives::{Alternative, Lookup};
 use super::sources::Sources;
 use crate::credentials::Credential;
 
-/// Timeout for a lookup, which may run a helper that calls a cloud API.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// New credentials that one read tries. A provider may issue ever new ones for an account without access.
+pub(super) const MAX_RENEWALS: u32 = 10;
 /// Minimum interval between lookups.
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -98,25 +98,25 @@ impl Sources {
                 return false;
             }
         }
-        let answer = timeout_at(deadline.min(Instant::now() + LOOKUP_TIMEOUT), renewal.source.current()).await;
-        *last_lookup = Some(Instant::now());
         let place = &self.place;
+        let Ok(answer) = timeout_at(deadline, renewal.source.current()).await else {
+            // This is no answer for the readers that have more time.
+            tracing::warn!(%place, "the pull credential was refused, and its renewal timed out");
+            return false;
+        };
+        *last_lookup = Some(Instant::now());
         match answer {
-            Ok(Ok(credential)) if credential != Credential::Anonymous && !self.uses(&credential) => {
+            Ok(credential) if credential != Credential::Anonymous && !self.uses(&credential) => {
                 self.set_credential(credential);
                 tracing::info!(%place, "the registry refused the pull credential, which was replaced by the current one");
                 true
             }
-            Ok(Ok(_)) => {
+            Ok(_) => {
                 tracing::debug!(%place, "there is no newer pull credential than the one that was refused");
                 false
             }
-            Ok(Err(why)) => {
+            Err(why) => {
                 tracing::warn!(%place, why, "the pull credential was refused, and its renewal failed");
-                false
-            }
-            Err(_) => {
-                tracing::warn!(%place, "the pull credential was refused, and its renewal timed out");
                 false
             }
         }

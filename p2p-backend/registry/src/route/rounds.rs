@@ -9,6 +9,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use super::health::FailureCost;
+use super::renewal::MAX_RENEWALS;
 use super::source::{RetryAction, Source, SourceRequest, SourceResponse};
 use super::sources::Sources;
 use super::{Reply, Route, SourceError, Urgency};
@@ -56,7 +57,7 @@ impl Route {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
-        let mut renewed = false;
+        let mut renewals = 0;
         for round in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
@@ -116,10 +117,10 @@ impl Route {
             }
             let refusal = refusals.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
             if matches!(refusal, Some(Failure::Denied(_)))
-                && !renewed
+                && renewals < MAX_RENEWALS
                 && sources.has_newer_credential(credentials, deadline).await
             {
-                renewed = true;
+                renewals += 1;
                 continue;
             }
             if let Some(refusal) = refusal.filter(|_| undecided == 0) {

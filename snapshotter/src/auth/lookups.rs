@@ -1,0 +1,109 @@
+//! Runs credential helpers and providers side by side, so that one that hangs delays no other.
+//!
+//! Callers share a run, and it outlasts them: a read that has given up leaves the answer to the next.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nydus_host::sync::lock;
+
+use super::credentials::ResolvedCredential;
+
+/// How long an answer counts as current. A read that is still rejected asks again after a second.
+const CURRENT: Duration = Duration::from_secs(3);
+
+/// A question to one helper or provider.
+#[derive(Clone)]
+pub(super) struct Lookup {
+    /// Equal for equal questions.
+    pub(super) key: String,
+    pub(super) run: Arc<dyn Fn() -> Vec<ResolvedCredential> + Send + Sync>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lookups {
+    runs: Mutex<HashMap<String, Run>>,
+    ended: Condvar,
+}
+
+#[derive(Debug)]
+enum Run {
+    Running,
+    Ended { began: Instant, ended: Instant, found: Vec<ResolvedCredential> },
+}
+
+impl Lookups {
+    /// Returns the first answer that is not `rejected`. Blocks until all have answered anew, but at most for `timeout`.
+    pub(super) fn first(
+        self: &Arc<Self>,
+        lookups: &[Lookup],
+        rejected: &[ResolvedCredential],
+        timeout: Duration,
+    ) -> Option<ResolvedCredential> {
+        let asked = Instant::now();
+        let mut runs = lock(&self.runs);
+        runs.retain(|_, run| !matches!(run, Run::Ended { ended, .. } if ended.elapsed() > CURRENT));
+        let mut open = Vec::from_iter(lookups);
+        loop {
+            for lookup in std::mem::take(&mut open) {
+                if let Some(Run::Ended { began, found, .. }) = runs.get(&lookup.key) {
+                    if let Some(found) = found.iter().find(|found| !rejected.contains(found)) {
+                        return Some(found.clone());
+                    }
+                    if *began >= asked {
+                        continue;
+                    }
+                }
+                if !matches!(runs.insert(lookup.key.clone(), Run::Running), Some(Run::Running)) {
+                    self.start(lookup.clone());
+                }
+                open.push(lookup);
+            }
+            let left = timeout.checked_sub(asked.elapsed()).filter(|_| !open.is_empty())?;
+            runs = self.ended.wait_timeout(runs, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+
+    fn start(self: &Arc<Self>, Lookup { key, run }: Lookup) {
+        let own = self.clone();
+        std::thread::spawn(move || {
+            let began = Instant::now();
+            let found = run();
+            lock(&own.runs).insert(key, Run::Ended { began, ended: Instant::now(), found });
+            own.ended.notify_all();
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn hung_lookup_runs_once_and_delays_no_other() {
+        static RELEASE: Mutex<()> = Mutex::new(());
+        static RUNS: AtomicUsize = AtomicUsize::new(0);
+        let token = |text: &str| ResolvedCredential::Token(text.into());
+        let hangs = move || {
+            RUNS.fetch_add(1, Ordering::Relaxed);
+            drop(lock(&RELEASE));
+            vec![token("late")]
+        };
+        let both = [
+            Lookup { key: "hangs".into(), run: Arc::new(hangs) },
+            Lookup { key: "quick".into(), run: Arc::new(move || vec![token("quick")]) },
+        ];
+        let lookups = Arc::new(Lookups::default());
+        let forever = Duration::from_secs(600);
+        let hanging = lock(&RELEASE);
+        assert_eq!(lookups.first(&both, &[], forever), Some(token("quick")));
+        assert_eq!(lookups.first(&both, &[token("quick")], Duration::from_millis(20)), None);
+        assert!(RUNS.load(Ordering::Relaxed) <= 1);
+        drop(hanging);
+        assert_eq!(lookups.first(&both, &[token("quick")], forever), Some(token("late")));
+        assert_eq!(lookups.first(&both, &[token("quick"), token("late")], forever), None);
+    }
+}
