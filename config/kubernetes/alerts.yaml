@@ -4,14 +4,15 @@ groups:
     rules:
       - alert: ShoalReadsFail
         # A series begins with its first failure, which increase() does not see. The pod's name is left out: a new pod is no new failure.
-        # Nor is a series new after some missed scrapes.
+        # Nor is a series new after some missed scrapes. Without any such series, the mirrors say it.
         expr: >-
           sum without (pod) (increase(nydusd_failed_reads_total[10m])) > 0
           or (sum without (pod) (nydusd_failed_reads_total)
             unless sum without (pod) (last_over_time(nydusd_failed_reads_total[10m] offset 10m)))
+          or (sum without (pod) (nydus_p2p_unreadable_images) > 0 unless on () nydusd_failed_reads_total)
         labels: {severity: critical}
         annotations:
-          summary: "Containers of {{ $labels.image }} on {{ $labels.instance }} get I/O errors: {{ $labels.cause }}"
+          summary: 'Containers of {{ or $labels.image "an image" }} on {{ $labels.instance }} get I/O errors: {{ or $labels.cause "see the status page" }}'
       - alert: ShoalClusterSplit
         # Mirrors without a cluster count no members.
         expr: nydus_p2p_swarm_members < scalar(count(nydus_p2p_swarm_members)) and on () max(nydus_p2p_swarm_members) > 0

@@ -78,6 +78,7 @@ pub(crate) struct Metrics {
     pub(crate) finished: Counter,
     pub(crate) digest_mismatches: Counter,
     pub(crate) uncached: Counter,
+    pub(crate) unreadable: Gauge,
     pub(crate) incomplete: Gauge,
     pub(crate) disk_usage: Gauge,
     pub(crate) offloaded: Gauge,
@@ -122,6 +123,11 @@ impl Metrics {
         for name in ["uncached_pieces", "unkept_pieces"] {
             registry.register(name, "Pieces served but not cached: no space, or a disk error", made.uncached.clone());
         }
+        registry.register(
+            "unreadable_images",
+            "Images that recently gave a container of this node an I/O error",
+            made.unreadable.clone(),
+        );
         registry.register(
             "incomplete_pieces",
             "Pieces in memory of which only ranges were read so far",

@@ -3,6 +3,7 @@
 //! Each node knows the `names` of what it has served, and sums itself up (`summary`). A node that is asked collects the summaries of all
 //! members, and `join`s them. So nothing is sent while nobody looks.
 
+mod failures;
 mod join;
 pub(crate) mod overview;
 pub(crate) mod page;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
+use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic, UnreadableImage};
 use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
 
@@ -31,9 +32,10 @@ use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::upstream::Upstreams;
+use failures::Failures;
 use join::Reported;
 use overview::Overview;
-use summary::{Fetching, MAX_TRANSFERS, Summary, Symptoms};
+use summary::{Fetching, MAX_TRANSFERS, MAX_UNREADABLE, Summary, Symptoms};
 
 pub(crate) const SUMMARY: PeerRoute = DocumentRequest::Summary.route();
 
@@ -61,6 +63,7 @@ pub(crate) struct Status {
     naming: Arc<Naming>,
     overview: Arc<Overview>,
     symptoms: Mutex<Symptoms>,
+    failures: Mutex<Failures>,
     /// The members that have vanished without leaving, and since when.
     lost: Mutex<HashMap<Peer, (Member, Instant)>>,
     /// With the end of its use.
@@ -88,6 +91,7 @@ impl Status {
             naming: proxy.naming.clone(),
             overview: Overview::new(services),
             symptoms: Mutex::default(),
+            failures: Mutex::default(),
             lost: Mutex::default(),
             last: tokio::sync::Mutex::default(),
         })
@@ -98,11 +102,18 @@ impl Status {
         serde_json::to_vec(&self.summary().await).ok().map(Bytes::from)
     }
 
+    pub(crate) fn update_failures(&self, reported: Vec<UnreadableImage>) {
+        let mut failures = lock(&self.failures);
+        failures.update(reported, Instant::now());
+        self.metrics.unreadable.set(i64::try_from(failures.images().len()).unwrap_or(i64::MAX));
+    }
+
     /// Never returns.
     pub(crate) async fn tend(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TEND_INTERVAL).await;
             lock(&self.symptoms).observe(&self.metrics);
+            self.update_failures(Vec::new());
             self.naming.settle_names();
             self.names.save(&self.documents).await;
             self.lost().await;
@@ -189,7 +200,11 @@ impl Status {
             origin: bytes("registry") + bytes("mirror"),
             sent: metrics.to_peers.get(),
         };
-        let mut problems = self.overview.status().map(|diagnosis| diagnosis.problems).unwrap_or_default();
+        let failures = lock(&self.failures);
+        let mut problems = Vec::from_iter(failures.problem());
+        let unreadable = failures.images().into_iter().take(MAX_UNREADABLE).collect();
+        drop(failures);
+        problems.extend(self.overview.status().into_iter().flat_map(|diagnosis| diagnosis.problems));
         problems.extend(lock(&self.symptoms).observe(metrics));
         problems.extend(self.upstreams.links().problems());
         let mut blobs = Inspector::of(&self.store).list();
@@ -205,6 +220,7 @@ impl Status {
             stored: self.store.cached(),
             room: self.store.room(),
             problems,
+            unreadable,
             names: self.names.all(),
             held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
             fetching: fetching.collect(),

@@ -120,6 +120,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         None => None,
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
+    tokio::spawn(daemons.clone().report_failures(mirror.clone()));
     let (repositories, mirror) = (daemons.repositories(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
     let plain =

@@ -26,6 +26,20 @@ tests:
       - {alertname: ShoalReadsFail, eval_time: 30m}
       - {alertname: ShoalReadsFail, eval_time: 32m}
 
+  - name: a mirror reports failed reads unless a snapshotter does
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_unreadable_images{instance="m1"}', values: 0 0 1x10}
+      - {series: 'nydusd_failed_reads_total{instance="n1", image="app", cause="denied"}', values: _x5 1x5}
+    alert_rule_test:
+      - {alertname: ShoalReadsFail, eval_time: 1m}
+      - alertname: ShoalReadsFail
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: m1}
+            exp_annotations: {summary: "Containers of an image on m1 get I/O errors: see the status page"}
+      - {alertname: ShoalReadsFail, eval_time: 7m, exp_alerts: *reads}
+
   - name: only a lasting split fires
     interval: 1m
     input_series:

@@ -119,6 +119,29 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
             .is_some_and(|(mirror, own)| mirror.contains("/app@sha256:") && own.contains(&name)),
         "{top}"
     );
+    ensure_failure_is_shown(&site, &name)
+}
+
+/// The first node has had a failed read.
+fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
+    let [failing, other] = [0, 1].map(|index| &site.nodes[index].0);
+    let top = |node: &Node| {
+        run(Command::new(bin("nydusctl")?).current_dir(&node.dir).args([
+            "top",
+            "--root",
+            "snap",
+            "--mirror-dir",
+            "p2p",
+        ]))
+    };
+    let own = top(failing)?;
+    ensure!(own.contains("FAILED READS") && !own.contains("Healthy"), "{own}");
+    let page = nydus_test_support::wait::until("the problem on another node's page", || {
+        get(&other.mirror.metrics_listen, "/status.json").ok().filter(|page| page.contains("I/O errors (missing)"))
+    })?;
+    ensure!(!serde_json::from_str::<Value>(&page)?["problems"].to_string().contains("app"), "{page}");
+    ensure!(top(other)?.contains(&format!("affected: {image}")));
+    ensure!(failing.mirror.metric("nydus_p2p_unreadable_images")? == 1);
     Ok(())
 }
 

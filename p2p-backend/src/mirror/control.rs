@@ -6,6 +6,7 @@
 //! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_control::socket`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
+//! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
@@ -75,6 +76,8 @@ impl Control {
     pub(super) async fn run(mut self, services: Services, features: Arc<Features>) {
         let listed = features.pins.clone();
         let status = features.status.clone();
+        let informed = status.clone();
+        let failures = async move |body: Bytes| parse(&body).map(|reported| informed.update_failures(reported));
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
         let asked = epoch.clone();
         let raised = epoch;
@@ -87,6 +90,7 @@ impl Control {
             .route("/cache", get(move |services| list(services, listed)))
             .route("/status", get(async move || Json(&status.cluster().await.full).into_response()))
             .route("/hosts", get(hosts_sha256).put(replace_hosts).with_state(features.hosts.clone()))
+            .route("/status/failures", post(failures))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/cache/verify", post(verify));

@@ -59,7 +59,11 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
             transfer.reads_origin |= fetching.reads_origin;
         }
         transfers.extend(running.into_values());
-        problems.extend(summary.problems.iter().map(|text| Problem { node, text: text.clone() }));
+        let mut texts = summary.problems.clone();
+        if let Some(first) = texts.first_mut().filter(|_| shows_private && !summary.unreadable.is_empty()) {
+            *first = format!("{first}; affected: {}", summary.unreadable.join(", "));
+        }
+        problems.extend(texts.into_iter().map(|text| Problem { node, text }));
     }
     items.retain(|item| !item.held.is_empty());
     items.sort_by_cached_key(|item| (std::cmp::Reverse(item.size), item.name.clone()));

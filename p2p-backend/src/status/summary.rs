@@ -13,6 +13,7 @@ use crate::names::{Key, MAX_BLOBS, MAX_NAMES, Name, shortened};
 /// Of an encoded one.
 pub(super) const MAX_BYTES: usize = 3 << 20;
 const MAX_PROBLEMS: usize = 8;
+pub(super) const MAX_UNREADABLE: usize = 3;
 pub(super) const MAX_TRANSFERS: usize = 64;
 
 /// JSON, so that releases can add to it.
@@ -24,6 +25,8 @@ pub(super) struct Summary {
     pub(super) stored: u64,
     pub(super) room: u64,
     pub(super) problems: Vec<String>,
+    /// Some images whose reads have failed, which is then the first problem. They may be private.
+    pub(super) unreadable: Vec<String>,
     pub(super) names: Vec<Name>,
     /// The cached bytes of its largest blobs.
     pub(super) held: HashMap<Key, u64>,
@@ -42,11 +45,12 @@ impl Summary {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut summary: Self = serde_json::from_slice(bytes).ok()?;
         summary.problems.truncate(MAX_PROBLEMS);
+        summary.unreadable.truncate(MAX_UNREADABLE);
         summary.fetching.truncate(MAX_TRANSFERS);
         summary.names.truncate(MAX_NAMES);
         summary.problems.iter_mut().for_each(|text| *text = text.chars().take(1000).collect());
         let texts = summary.names.iter_mut().map(|name| &mut name.text);
-        texts.chain([&mut summary.name]).for_each(|text| *text = shortened(text));
+        texts.chain(&mut summary.unreadable).chain([&mut summary.name]).for_each(|text| *text = shortened(text));
         let named: usize = summary.names.iter().map(|name| name.blobs.len()).sum();
         (named.max(summary.held.len()) <= MAX_BLOBS).then_some(summary)
     }

@@ -1,8 +1,11 @@
-//! Collects the failed reads of all daemons, by image and cause.
+//! Collects the failed reads of all daemons, by image and cause, and reports them to the mirror.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use axum::http::Method;
+use nydus_control::socket::status::{RECENT_FAILURE, UnreadableImage};
 use nydusd::api::client::Client;
 use nydusd::api::failures::Failure;
 
@@ -11,6 +14,7 @@ use crate::status::SnapshotError;
 
 /// How long a daemon has to respond. Prometheus waits 10 s by default.
 const TIMEOUT: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The reads of one image that failed for one cause, since its nydusd started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,9 +24,30 @@ pub(crate) struct FailedReads {
     pub(crate) count: u64,
     /// The last one.
     pub(crate) error: String,
+    /// Seconds since the last one.
+    pub(crate) age: u64,
 }
 
 impl Daemons {
+    /// Tells the mirror in `data_dir` of recent failures, for its status page. Never returns.
+    pub(crate) async fn report_failures(self, data_dir: PathBuf) {
+        let mirror = nydus_control::client::Client::mirror(&data_dir).with_timeout(TIMEOUT);
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let recent = self.failed_reads().await.into_iter().filter(|failed| failed.age < RECENT_FAILURE);
+            let recent: Vec<_> =
+                recent.map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age }).collect();
+            if recent.is_empty() {
+                continue;
+            }
+            let body = serde_json::json!(recent).to_string();
+            if let Err(error) = mirror.call(Method::POST, "/status/failures", body.into()).await {
+                // A node need not have a mirror, and one of an earlier release has no such route.
+                tracing::debug!(%error, "cannot report failed reads to the mirror");
+            }
+        }
+    }
+
     /// Omits daemons that do not respond, or are of an earlier release.
     pub(crate) async fn failed_reads(&self) -> Vec<FailedReads> {
         let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
@@ -46,11 +71,13 @@ impl Inner {
     /// Two snapshots have one name after a tag has moved.
     fn by_image(&self, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
         let mut all = BTreeMap::new();
-        for (daemon, Failure { mountpoint, cause, count, error, .. }) in failures {
+        for (daemon, Failure { mountpoint, cause, count, error, age }) in failures {
             let Some((instance, _)) = self.image_at(&daemon, &mountpoint)? else { continue };
             let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
-            let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error };
-            all.entry((image, cause)).or_insert(new).count += count;
+            let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error, age };
+            let known = all.entry((image, cause)).or_insert(new);
+            known.count += count;
+            known.age = known.age.min(age);
         }
         Ok(all.into_values().collect())
     }

@@ -35,7 +35,7 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
             {
                 continue;
             }
-            let FailedReads { image, cause, count, error } = &failed;
+            let FailedReads { image, cause, count, error, .. } = &failed;
             let message = format!("Containers of {image} got I/O errors ({cause}, {count} so far): {error}");
             if let Err(error) = create(&kubeconfig, &node, "ImageReadFailed", &message).await {
                 if !std::mem::replace(&mut warned, true) {

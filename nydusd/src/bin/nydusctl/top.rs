@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
 use nydus_host::space::Size;
+use nydusd::api::failures::Failure;
 use serde_json::json;
 
 use crate::cache::places::{Flags, Places};
@@ -35,6 +36,8 @@ struct Sample {
     cluster: Option<Cluster>,
     /// With the bytes in nydusd's cache.
     images: Vec<(Image, u64)>,
+    /// From nydusd itself, so that they show without a mirror or a snapshotter.
+    failures: Vec<Failure>,
     notes: Vec<String>,
 }
 
@@ -48,10 +51,11 @@ async fn ask(mirror: &Mirror) -> anyhow::Result<Cluster> {
 
 async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
     let asked = futures::future::OptionFuture::from(mirror.map(ask));
-    let (cluster, survey) = tokio::join!(asked, Survey::take(places));
+    let (cluster, mut survey) = tokio::join!(asked, Survey::take(places));
+    let failures = survey.failures().await;
     let (images, mut notes) = survey.into_images();
     let cluster = cluster.and_then(|cluster| cluster.inspect_err(|error| notes.insert(0, error.to_string())).ok());
-    Sample { cluster, images, notes }
+    Sample { cluster, images, failures, notes }
 }
 
 pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
@@ -63,7 +67,8 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
             let Image { names, size, complete, containers, .. } = image;
             json!({"names": names, "size": size, "cached": cached, "complete": complete, "containers": containers})
         });
-        let all = json!({"cluster": now.cluster, "images": images.collect::<Vec<_>>(), "notes": now.notes});
+        let images: Vec<_> = images.collect();
+        let all = json!({"cluster": now.cluster, "images": images, "failures": now.failures, "notes": now.notes});
         terminal::output(&if raw { terminal::json(&all) } else { draw(&now, None, usize::MAX) })?;
         anyhow::ensure!(now.notes.is_empty(), "the result is incomplete: see the notes");
         return Ok(());
@@ -95,7 +100,7 @@ fn section<const N: usize>(
     if rows.len() > 1 { format!("\n\n{}{more}", table(&rows, numbers)) } else { String::new() }
 }
 
-fn draw(Sample { cluster, images, notes }: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
+fn draw(Sample { cluster, images, failures, notes }: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
     let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
     let images = images.iter().map(|(image, cached)| {
@@ -111,15 +116,24 @@ fn draw(Sample { cluster, images, notes }: &Sample, earlier: Option<&Cluster>, m
         ]
     });
     let images = section(["SIZE", "NYDUSD", "CONTAINERS", "COMPLETE", "IMAGE ON THIS NODE"], images, 0..3, most);
-    let cluster = cluster.as_ref().map(|cluster| draw_cluster(cluster, earlier, most)).unwrap_or_default();
-    format!("{notes}{cluster}{images}").trim_matches('\n').to_owned()
+    let cluster =
+        cluster.as_ref().map(|cluster| draw_cluster(cluster, earlier, !failures.is_empty(), most)).unwrap_or_default();
+    let failures = failures
+        .iter()
+        .map(|it| [it.count.to_string(), format!("{} s ago", it.age), it.cause.clone(), it.error.clone()]);
+    let failures = section(["FAILED READS", "LAST", "CAUSE", "ERROR ON THIS NODE"], failures, 0..2, most);
+    format!("{notes}{cluster}{failures}{images}").trim_matches('\n').to_owned()
 }
 
-fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, most: usize) -> String {
+fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, most: usize) -> String {
     let Cluster { nodes, problems, traffic: Traffic { served, cache, peers, origin, .. }, saved, .. } = cluster;
     let name = |node: usize| nodes.get(node).map(|node| node.name.clone()).unwrap_or_default();
     let up = nodes.iter().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older)).count();
-    let verdict = if problems.is_empty() { "Healthy".into() } else { count(problems.len() as u64, "problem") };
+    let verdict = match problems.len() {
+        0 if reads_fail => "Reads fail".into(),
+        0 => "Healthy".into(),
+        number => count(number as u64, "problem"),
+    };
     let unasked = if cluster.unasked > 0 { format!(", {} more not asked", cluster.unasked) } else { String::new() };
     let (share, [served, cache, peers, origin, saved]) =
         (percent(*saved, *served), [served, cache, peers, origin, saved].map(|bytes| Size(*bytes)));

@@ -97,3 +97,16 @@ pub struct Problem {
     pub node: usize,
     pub text: String,
 }
+
+/// Seconds for which a failed read is a problem.
+pub const RECENT_FAILURE: u64 = 300;
+
+/// Containers of this node could not read an image. The snapshotter sends a list of these to `POST /status/failures`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnreadableImage {
+    pub image: String,
+    /// A word such as `denied`, as nydusd counts it.
+    pub cause: String,
+    /// Seconds since the last failed read.
+    pub age: u64,
+}

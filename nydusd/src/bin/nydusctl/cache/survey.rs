@@ -14,6 +14,7 @@ use nydus_host::space::{Disk, Limits};
 use nydusd::api::Client;
 use nydusd::api::cache::{BlobReport, DirectoryReport};
 use nydusd::api::client::ClientError;
+use nydusd::api::failures::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,8 @@ pub(crate) struct Survey {
     pub(super) notes: Vec<Note>,
     /// The number of programs that answered.
     pub(super) answered: usize,
+    /// The sockets of the daemons among them.
+    pub(super) daemons: Vec<PathBuf>,
     /// Whether an image with containers may be missing from `images`.
     pub(super) hidden_images: bool,
 }
@@ -195,6 +198,23 @@ impl Survey {
         survey
     }
 
+    /// Asks the daemons that have answered for their recent failed reads.
+    pub(crate) async fn failures(&mut self) -> Vec<Failure> {
+        let calls = futures::stream::iter(&self.daemons).map(async |socket| Client::new(socket).failures().await);
+        let answers: Vec<_> = calls.buffered(MAX_CONCURRENT_CALLS).collect().await;
+        let mut recent = Vec::new();
+        for answer in answers {
+            match answer.map_err(Silence::from) {
+                Ok(all) => {
+                    recent.extend(all.into_iter().filter(|failure| failure.age < socket::status::RECENT_FAILURE));
+                }
+                Err(Silence::Stopped | Silence::Old) => {}
+                Err(Silence::Failed(why)) => self.note(Severity::Failed, format!("cannot query nydusd: {why}")),
+            }
+        }
+        recent
+    }
+
     /// Returns nydusd's images, each with the bytes that it has cached, and what could not be asked.
     pub(crate) fn into_images(self) -> (Vec<(Image, u64)>, Vec<String>) {
         let blobs = || self.caches.iter().filter(|cache| cache.kind == Kind::Nydusd).flat_map(|cache| &cache.blobs);
@@ -278,6 +298,7 @@ impl Survey {
                 Ok(report) => {
                     self.answered += 1;
                     report.directories.into_iter().for_each(|directory| self.add(&socket, single, directory));
+                    self.daemons.push(socket);
                     continue;
                 }
                 Err(Silence::Stopped) if single => (Severity::Failed, format!("no nydusd listens on {at}")),

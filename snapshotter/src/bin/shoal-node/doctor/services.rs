@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use nydus_control::socket::status::RECENT_FAILURE;
 use nydus_host::text;
 use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
@@ -23,8 +24,6 @@ const RESTART_MIRROR: &str =
 
 const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the image with a valid secret in a pod that has \
     `imagePullPolicy: Always`, or set snapshotter.watchSecrets";
-/// Seconds for which a failed read is a problem.
-const RECENT_FAILURE: u64 = 300;
 
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
     let answer = Client::at(&config.address).impatient().ping_snapshotter().await.context("it does not answer");
