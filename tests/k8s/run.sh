@@ -13,7 +13,7 @@ source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
 
 all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain preheat rotation
-  collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall)
+  providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall)
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then

@@ -191,10 +191,69 @@ scene_rotation() {
   not intact rotated
   await says rotated page reference/kubernetes 'Failed reads' 1
   says 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
+  await says 'I/O errors \(denied' on n2 'curl -fsS 127.0.0.1:4002/status.json'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
   PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
   await intact rotated
   kubectl delete pod rotated
+}
+
+# Every 5 s the private registry gets a new account, which ends 20 s after the provider has first issued it.
+expire_passwords() {
+  exec perl -e 'while (1) {
+    my $now = int(time / 5);
+    open my $file, ">", "$ARGV[0].new" or die $!;
+    print $file "u$_:", crypt("p$_", q($2b$04$) . "." x 22), "\n" for $now - 3 .. $now + 1;
+    close $file; rename "$ARGV[0].new", $ARGV[0] or die $!; sleep 1 }' "$K8S_STATE/htpasswd"
+}
+# add_providers NODE: gives kubelet a directory with a provider that fails, and one of an older API that issues those accounts.
+add_providers() {
+  local api=credentialprovider.kubelet.k8s.io/v1beta1 name
+  on "$1" 'mkdir -p /opt/providers; cd /opt/providers; cat >cloud; chmod +x cloud; ln -sf /bin/false broken' <<EOF
+#!/bin/sh
+now=\$((\$(date +%s) / 5))
+printf '{"kind": "CredentialProviderResponse", "apiVersion": "$api", "cacheKeyType": "Registry",
+  "auth": {"$private": {"username": "u%s", "password": "p%s"}}}' \$now \$now
+EOF
+  for name in broken cloud; do
+    on "$1" "cat >/opt/providers/$name.yaml" <<EOF
+apiVersion: kubelet.config.k8s.io/v1
+kind: CredentialProviderConfig
+providers: [{name: $name, apiVersion: $api, matchImages: ["$private"], defaultCacheDuration: 5s}]
+EOF
+  done
+  edit_kubelet_unit "$1" 's|^ExecStart.*|& --image-credential-provider-config /opt/providers --image-credential-provider-bin-dir=/opt/providers|'
+}
+edit_kubelet_unit() { on "$1" "sed -i '$2' /etc/systemd/system/kubelet.service; systemctl daemon-reload; systemctl restart kubelet"; }
+renewals() { on n1 'journalctl -u nydus-snapshotter' | grep -c "pull credential replaced.*/$1:"; }
+
+# With default values, pods that were pulled with different passwords read cold data for five minutes, across a restart of the snapshotter.
+scene_providers() {
+  local name names=(first second third) clock
+  # Backwards, so that nothing is read ahead.
+  local script='for i in $(seq 99 -1 0); do dd if=/data of=/dev/null bs=4k count=1 skip=$((i * 256)) iflag=direct status=none || exit; sleep 3; done'
+  uninstalled
+  for name in "${names[@]}"; do lazy "$name" 100 "$private"; done
+  add_providers n1
+  chart
+  expire_passwords & clock=$!
+  trap "kill $clock; wait $clock || true; set_password secret" EXIT
+  for name in "${names[@]}"; do
+    idle=$script pod "$name" n1 "$private/$name:1-nydus" 'restartPolicy: Never'; started "$name"
+    sleep 20
+  done
+  # For most of a password's life, so that pods need a new one meanwhile.
+  on n1 'systemctl kill --kill-whom=main --signal=STOP nydus-snapshotter; sleep 15
+    systemctl kill --kill-whom=main --signal=KILL nydus-snapshotter; systemctl restart nydus-snapshotter'
+  for name in "${names[@]}"; do
+    PATIENCE=600 await says 'Succeeded|Failed' kubectl get pod "$name" -o jsonpath='{.status.phase}'
+    same Succeeded "$(kubectl get pod "$name" -o jsonpath='{.status.phase}')"
+    echo "$name got $(renewals "$name") new passwords"
+    [ "$(renewals "$name")" -ge 8 ]
+  done
+  says 'ok +credentials .*provider cloud' on n1 'shoal-node doctor'
+  uninstalled
+  edit_kubelet_unit n1 's| --image-credential.*||'
 }
 
 reported_size() {

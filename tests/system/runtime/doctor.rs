@@ -301,6 +301,7 @@ fn kubelet(node: &Node) -> Result<()> {
     let start = || {
         let mut command = Command::new(node.dir.join("kubelet"));
         command.current_dir(&node.dir).args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
+        command.args(["--image-credential-provider-config=.", "--image-credential-provider-bin-dir=."]);
         Process::start("kubelet", command, &node.dir.join("kubelet.log"))
     };
     let mut kubelet = start()?;
@@ -308,6 +309,7 @@ fn kubelet(node: &Node) -> Result<()> {
     let endpoint = ("kubelet.yaml", "", &*endpoint);
     for (edits, problem, fix) in [
         (&[endpoint][..], "service is off", "install --kubelet"),
+        (&[], "lacks its credential providers", "shoal-node install"),
         (&[KEYCHAIN], "no pull secrets", "install --kubelet"),
         (&[endpoint, KEYCHAIN], "does not work", "install --kubelet"),
         (&[("kubelet.yaml", "", "[")], "not valid YAML", "correct that file"),

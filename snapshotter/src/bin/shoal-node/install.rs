@@ -11,6 +11,7 @@ use crate::containerd::{self, Containerd, Transaction};
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::providers::ProviderPaths;
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::{Node, adopt, images, retire, service};
 
@@ -45,23 +46,24 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let changes = containerd.additions(&snapshotter, Stage::Selected)?;
     let concerns_kubelet = options.kubelet || options.no_kubelet || journal.is_pending(Reader::Kubelet);
     let kubelet = if concerns_kubelet { Kubelet::find()? } else { None };
-    let (keychain, endpoint) = if options.kubelet {
-        let endpoint = kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address)).transpose()?;
-        // k3s and others have kubelet built in.
-        if endpoint.is_none() {
-            say!(
-                "found no kubelet: start it with --image-service-endpoint={}",
-                kubelet::endpoint(&snapshotter.address)
-            );
-        }
-        (keychain(&node.config, &snapshotter, Some(&containerd.socket))?, endpoint.unwrap_or_default())
+    let before = journal::read(&node.config)?;
+    let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
+    if let Some(providers) = ProviderPaths::find() {
+        providers.add_to(&mut file, journal.history(Reader::Snapshotter, &node.config))?;
+    }
+    let endpoint = if options.kubelet {
+        set_image_service(&mut file, &snapshotter, Some(&containerd.socket))?;
+        endpoint_changes(kubelet.as_ref(), &snapshotter.address)?
     } else if options.no_kubelet {
-        let endpoint = kubelet::removals(kubelet.as_ref(), &journal, &snapshotter.address)?;
         // A kubelet that is built into another program may still depend on the image service.
-        (if kubelet.is_some() { keychain(&node.config, &snapshotter, None)? } else { None }, endpoint)
+        if kubelet.is_some() {
+            set_image_service(&mut file, &snapshotter, None)?;
+        }
+        kubelet::removals(kubelet.as_ref(), &journal, &snapshotter.address)?
     } else {
-        (None, Vec::new())
+        Vec::new()
     };
+    let keychain = Change::new(&node.config, before, Some(file.text()));
     let manual = containerd.manual_step();
     let manual = manual.or(options.no_containerd.then(|| "make these changes, and restart containerd".to_owned()));
     if options.dry_run {
@@ -166,10 +168,21 @@ async fn switch(edits: &mut Transaction<'_>, containerd: &Containerd, snapshotte
     adopt::all(&client).await.map(drop)
 }
 
-/// Returns the change that makes the snapshotter serve kubelet's image service from `containerd`, or stop that.
-fn keychain(path: &Path, snapshotter: &Config, containerd: Option<&Path>) -> Result<Option<Change>> {
-    let before = journal::read(path)?;
-    let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
+/// Returns the changes that make `socket` kubelet's image endpoint, or prints the flag that does.
+fn endpoint_changes(kubelet: Option<&Kubelet>, socket: &Path) -> Result<Vec<Change>> {
+    let obstacle = match kubelet.map(|kubelet| kubelet.additions(socket)).transpose()? {
+        Some(Some(changes)) => return Ok(changes),
+        Some(None) => "this kubelet's image endpoint cannot be set in a file",
+        // k3s and others have kubelet built in.
+        None => "found no kubelet",
+    };
+    let endpoint = kubelet::endpoint(socket);
+    say!("{obstacle}: start it with --image-service-endpoint={endpoint}, or lazy images get no pull secrets");
+    Ok(Vec::new())
+}
+
+/// Makes the snapshotter serve kubelet's image service from `containerd`, or stop that.
+fn set_image_service(file: &mut Document, snapshotter: &Config, containerd: Option<&Path>) -> Result<()> {
     if containerd.is_some() != snapshotter.image_service.is_some() {
         file.set(&["remote", "auth", "enable_cri_keychain"], containerd.is_some().into())?;
     }
@@ -177,7 +190,7 @@ fn keychain(path: &Path, snapshotter: &Config, containerd: Option<&Path>) -> Res
     if let Some(socket) = containerd.filter(|socket| current.canonicalize().ok() != socket.canonicalize().ok()) {
         file.set(&["remote", "auth", "image_service_address"], (&*socket.to_string_lossy()).into())?;
     }
-    Ok(Change::new(path, before, Some(file.text())))
+    Ok(())
 }
 
 /// Changes the snapshotter's configuration, and restarts it if that changed or it is `stale`. Containers keep running.

@@ -63,9 +63,10 @@ impl Kubelet {
         })
     }
 
-    pub(crate) fn additions(&self, socket: &Path) -> Result<Vec<Change>> {
+    /// Returns the changes that make it use `socket`; `None` if only a flag can do that.
+    pub(crate) fn additions(&self, socket: &Path) -> Result<Option<Vec<Change>>> {
         if self.uses(socket)? {
-            return Ok(Vec::new());
+            return Ok(Some(Vec::new()));
         }
         let endpoint = endpoint(socket);
         let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
@@ -77,11 +78,11 @@ impl Kubelet {
         let has_unit = self.service.own_unit("kubelet").is_some();
         let path = match path {
             Some(path) if has_unit && self.service.flag(&[FLAG]).is_none() && has_key()? => path,
-            _ => bail!("this kubelet's image endpoint cannot be set in a file: start it with --{FLAG}={endpoint}"),
+            _ => return Ok(None),
         };
         let before = journal::read(path)?.with_context(|| format!("kubelet's {} does not exist", path.display()))?;
         let after = edit(&before, Some(&endpoint)).with_context(|| format!("editing {}", path.display()))?;
-        Ok(Vec::from_iter(Change::new(path, Some(before), Some(after))))
+        Ok(Some(Vec::from_iter(Change::new(path, Some(before), Some(after)))))
     }
 
     /// Restarts a running kubelet, and waits until it is healthy, which it is only with a working image endpoint.

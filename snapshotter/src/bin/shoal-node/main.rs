@@ -22,6 +22,7 @@ mod install;
 mod journal;
 mod kubelet;
 mod pod;
+mod providers;
 mod pulls;
 mod purge;
 mod retire;

@@ -1,6 +1,7 @@
 //! Finds a program's process and systemd unit, and restarts it.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -89,6 +90,15 @@ impl Service {
 
     pub(crate) fn path_flag(&self, names: &[&str]) -> Option<PathBuf> {
         self.flag(names).filter(|path| !path.is_empty()).map(|path| self.directory.join(path))
+    }
+
+    /// Whether root has chosen its arguments. Any user can start a set-user-ID program.
+    pub(crate) fn is_started_by_root(&self) -> Result<bool> {
+        let Some(pid) = self.pid else { return Ok(true) };
+        let context = || format!("inspecting process {pid}");
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).with_context(context)?;
+        let mode = fs::metadata(format!("/proc/{pid}/exe")).with_context(context)?.mode();
+        Ok(status.lines().any(|line| line.starts_with("Uid:\t0\t")) && mode & nix::libc::S_ISUID == 0)
     }
 
     /// Returns the unit, unless it is that of another program.

@@ -40,10 +40,14 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
         found.problem(format!("every user can read the credential in {path}"), format!("chmod 600 {path}"));
     }
     if let Some([config, programs]) = &settings.providers {
-        let fix =
-            "give remote.auth.credential_provider_config and credential_provider_bin_dir the values of kubelet's flags";
-        found.check(Providers::load(config, programs).map_err(Into::into), fix);
-        found.note("credential providers");
+        let fix = "correct that, or give remote.auth.credential_provider_config and credential_provider_bin_dir the \
+                   values of kubelet's flags";
+        for provider in Providers::new(config, programs).check() {
+            match provider {
+                Ok(name) => found.note(format!("credential provider {name}")),
+                Err(error) => found.problem(format!("a credential provider cannot run: {error}"), fix),
+            }
+        }
     }
     // The snapshotter's unit sets this home.
     let docker = std::env::var_os("DOCKER_CONFIG").map_or("/root/.docker".into(), PathBuf::from).join("config.json");

@@ -11,8 +11,10 @@ use nydus_snapshotter::layout::Layout;
 use super::Findings;
 use crate::client::{self, Client};
 use crate::containerd::Containerd;
+use crate::document::Document;
 use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::providers::{self, ProviderPaths};
 use crate::settings::{NYDUS, OVERLAYFS, Stage};
 use crate::{Node, adopt, images, service};
 
@@ -79,6 +81,9 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
 }
 
 pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, node: &Node, config: &Config) {
+    if found.check(lacks_providers(kubelet, node), "run this command again") == Some(true) {
+        found.problem("the snapshotter lacks its credential providers, so reads fail once a password expires", INSTALL);
+    }
     let Some(kubelet) = kubelet else { return found.note("none on this node") };
     let Some(uses) = found.check(kubelet.uses(&config.address), "correct that file") else { return };
     let install = "run `shoal-node install --kubelet`";
@@ -97,4 +102,9 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
     if kubelet.service.pid.is_none() {
         found.note("not running");
     }
+}
+
+fn lacks_providers(kubelet: Option<&Kubelet>, node: &Node) -> Result<bool> {
+    let file = Document::parse(&journal::read(&node.config)?.unwrap_or_default())?;
+    Ok(!providers::is_decided(&file) && ProviderPaths::of(kubelet.map(|kubelet| &kubelet.service))?.is_some())
 }

@@ -17,6 +17,7 @@ use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
 use crate::document::Document;
 use crate::install::{NO_CHANGE, SNAPSHOTTER_UNIT};
+use crate::providers::ProviderPaths;
 use crate::settings::{Dump, Stage};
 use crate::{journal, service};
 
@@ -43,7 +44,14 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     );
     host::await_earlier_step()?;
     let root = own_root(containerd)?;
-    let (tree, configuration) = (host::state("package"), render(&snapshotter.files, node, root.as_deref())?);
+    let tree = host::state("package");
+    let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
+    // `install` would add them too, but an upgraded snapshotter must not run without them until then.
+    if let Some((providers, text)) = ProviderPaths::find().zip(configuration.get_mut("config.toml")) {
+        let mut file = Document::parse(text)?;
+        providers.add_to(&mut file, None)?;
+        *text = file.text();
+    }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
     let is_current = files::is_copy(Path::new(IMAGE_TREE), &tree)?
         && files::holds(Path::new(INSTALLED), &serde_json::to_vec(&configuration)?);
