@@ -9,7 +9,8 @@ use nydus_registry::image::{Descriptor, Manifest};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
 use nydus_snapshotter::auth::keychain::Keychain;
-use nydus_snapshotter::config::{Config, Settings};
+use nydus_snapshotter::auth::providers::Providers;
+use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, TOC_DIGEST};
 use nydus_snapshotter::layout::Layout;
@@ -37,7 +38,7 @@ pub(super) async fn check(
     }
     let template = template.without_store();
     let has_mirror = template.backend("mirrors").is_some_and(|mirrors| mirrors.get(0).is_some());
-    let route = found.check(route(&image, template, config), format!("correct {path}"))?;
+    let route = found.check(route(&image, template, settings), format!("correct {path}"))?;
 
     let mut fetched = from_registry(&route, &image).await;
     let is_denied = |error: &anyhow::Error| matches!(status(error), Some(401 | 403));
@@ -171,9 +172,12 @@ fn status(error: &anyhow::Error) -> Option<u16> {
 }
 
 /// Opens the route that nydusd would get.
-fn route(image: &Reference, template: Template, config: &Config) -> Result<Route> {
+fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
+    let config = &settings.config;
+    let providers = settings.providers.as_ref().map(|[file, programs]| Providers::new(file, programs));
+    let keychain = Keychain::with_providers(providers);
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
-    let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &Keychain::default(), None)?;
+    let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
     let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
     Ok(Route::to(&nydusd::config::parse_any(&filled.text)?.config.backend, options)?)
 }
