@@ -46,6 +46,7 @@ use crate::store::Objects;
 pub use call::{Access, AuthIdentity, Call};
 use call::{AuthScheme, MAX_ERROR_BODY};
 use endpoint::Endpoint;
+pub(crate) use login::is_denial;
 #[doc(hidden)]
 pub use redirect::is_redirect;
 use token::Identity;

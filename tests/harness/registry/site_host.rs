@@ -23,6 +23,8 @@ pub struct Rules {
     pub account: Option<&'static str>,
     /// The status of all requests whose path has this text.
     pub fault: Option<(&'static str, u16)>,
+    /// The URL to which it redirects requests for ranges.
+    pub redirect: Option<String>,
 }
 
 /// It stops when dropped.
@@ -111,7 +113,7 @@ impl Server {
     fn own_answer(&self, head: &str) -> Result<Option<String>> {
         let path = head.split(' ').nth(1).context("no request")?;
         let has = |header: String| head.lines().any(|line| line.eq_ignore_ascii_case(&header));
-        let Rules { root, header, account, fault } = self.rules;
+        let Rules { root, header, account, fault, ref redirect } = self.rules;
         let refusal = |status| Ok(Some(response(status, "", "")));
         if let Some(account) = account.filter(|_| path.starts_with("/token")) {
             if !has(format!("authorization: Basic {account}")) {
@@ -125,6 +127,9 @@ impl Server {
         if account.is_some() && !has(format!("authorization: Bearer {}", self.url)) {
             let challenge = format!("WWW-Authenticate: Bearer realm=\"{}/token\",service=\"site\"\r\n", self.url);
             return Ok(Some(response(401, &challenge, "")));
+        }
+        if let Some(url) = redirect.as_ref().filter(|_| head.contains("\r\nrange: ")) {
+            return Ok(Some(response(307, &format!("Location: {url}{path}\r\n"), "")));
         }
         match fault {
             Some((part, status)) if path.contains(part) => refusal(status),

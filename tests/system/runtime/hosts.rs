@@ -185,5 +185,12 @@ async fn host_gets_its_own_login() -> Result<()> {
     drop(open);
     site.read("app", 0)?;
     assert!(closed.take_contact());
+
+    let gateway = site.host(Rules { root: "/v2", redirect: Some(closed.url.clone()), ..Rules::default() }).await?;
+    site.configure(NAME, &format!("[host.{:?}]\nskip_verify = true", gateway.url))?;
+    site.push("behind").await?;
+    site.mount(NAME, "behind").await?;
+    site.read("behind", 0)?;
+    assert!(closed.take_contact());
     Ok(())
 }

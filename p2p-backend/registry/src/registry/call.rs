@@ -136,6 +136,8 @@ impl Client {
             let outcome = self.call_as(&login, call).await;
             let is_denied = match &outcome {
                 Ok(_) | Err(RegistryError::Refused(_)) if call.is_tentative => false,
+                // Storage that has never challenged refuses an expired URL.
+                Ok(_) if !login.is_own() && lock(login.schemes()).is_empty() => false,
                 Ok(response) => response.status() == StatusCode::FORBIDDEN,
                 Err(error) => is_denial(error),
             };

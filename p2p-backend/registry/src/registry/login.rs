@@ -123,7 +123,7 @@ impl Client {
 }
 
 /// Whether another credential may help. ECR refuses an expired password with 403, and OAuth an expired grant with 400.
-pub(super) fn is_denial(error: &RegistryError) -> bool {
+pub(crate) fn is_denial(error: &RegistryError) -> bool {
     match error.status().map(|status| status.as_u16()) {
         Some(401 | 403) => true,
         Some(400) => matches!(error, RegistryError::Token { .. }),

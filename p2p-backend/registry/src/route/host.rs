@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts};
-use crate::registry::{Client, RegistryError};
+use crate::registry::{Client, RegistryError, is_denial};
 
 /// A host that has refused all credentials is not shown them again for this long, which could lock the accounts.
 const SEARCH_PAUSE: Duration = Duration::from_secs(10);
@@ -38,6 +38,9 @@ impl HostAccess {
         if is_foreign {
             client.set_credential(Credential::Anonymous);
         }
+        // For a registry to which this host redirects.
+        let own = client.host().to_owned();
+        client.renew_with(move |host| login(Some(host).filter(|host| *host != own)));
         let configured = table.accounts.get(client.host()).and_then(|auth| {
             let report = |error: &_| tracing::warn!(host = client.host(), %error, "containerd's account is invalid");
             Credential::from_auth(auth).inspect_err(report).ok()
@@ -82,7 +85,8 @@ impl HostAccess {
             return Err(denial);
         }
         let image = lock(&self.image).clone();
-        let mut others: Vec<_> = self.login(client).await.into_iter().chain(self.configured.clone()).collect();
+        let own_login = login(self.is_foreign.then(|| client.host().to_owned())).await;
+        let mut others: Vec<_> = own_login.into_iter().chain(self.configured.clone()).collect();
         // A token is good only where it was issued.
         others.extend(Some(image.clone()).filter(|image| !matches!(image, Credential::Bearer(_))));
         others.retain(|other| *other != Credential::Anonymous && !client.uses(other));
@@ -108,21 +112,14 @@ impl HostAccess {
         (self.is_foreign || self.configured.is_some())
             && (is_denial(error) || (is_hidden && client.uses(&Credential::Anonymous)))
     }
-
-    /// Returns another server's entry in Docker's configuration. The snapshotter looks up that of the registry.
-    async fn login(&self, client: &Client) -> Option<Credential> {
-        let host = self.is_foreign.then(|| client.host().to_owned())?;
-        let lookup = tokio::task::spawn_blocking(move || {
-            let report =
-                |error: &_| tracing::warn!(host, %error, "cannot read credentials from Docker's configuration");
-            Credential::from_docker_config(&host).inspect_err(report).ok()
-        });
-        lookup.await.ok().flatten()
-    }
 }
 
-fn is_denial(error: &RegistryError) -> bool {
-    let status = error.status().map(|status| status.as_u16());
-    !error.is_transient()
-        && matches!((error, status), (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)))
+/// Returns the entry in Docker's configuration of another server than the registry, whose own the snapshotter looks up.
+async fn login(host: Option<String>) -> Option<Credential> {
+    let host = host?;
+    let lookup = tokio::task::spawn_blocking(move || {
+        let report = |error: &_| tracing::warn!(host, %error, "cannot read credentials from Docker's configuration");
+        Credential::from_docker_config(&host).inspect_err(report).ok()
+    });
+    lookup.await.ok().flatten()
 }
