@@ -86,7 +86,8 @@ impl TlsProbe {
         // The user may fix the registry or the mirror before the next attempt.
         self.results.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
         Some(format!(
-            "registry {host} has no TLS: set device.backend.config.scheme to \"http\" in the nydusd template and \
+            "registry {host} has no TLS: give it an http:// host in its hosts.toml, \
+             or set device.backend.config.scheme to \"http\" in the nydusd template and \
              restart the snapshotter, or add the registry to the mirror with an http:// url"
         ))
     }

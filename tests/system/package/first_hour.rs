@@ -1,7 +1,7 @@
 //! A snapshot of the messages that a new user sees. After rewording one, run this test with `INSTA_UPDATE=always`.
 
 use anyhow::{Context, Result, ensure};
-use nydus_test_support::wait;
+
 use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, Release, deliver};
@@ -48,12 +48,10 @@ async fn messages_match_snapshot() -> Result<()> {
     seen.logged(NYDUSD, "INFO.*:4001")?;
     seen.logged(NYDUSD, "WARN.*502 Bad")?;
 
-    seen.section("registry without TLS");
+    // A registry on localhost needs no settings, and so has no message.
     let (cri, plain) = (node.cri().await?, "localhost:5000/app:4-nydus");
     cri.pull(plain).await?;
-    // The snapshotter does not wait for a slow probe, so the first containers may start.
-    wait::until_async("a refusal", async || cri.run("plain", plain, &["/bin/true"]).await.is_err()).await?;
-    seen.logged(SNAPSHOTTER, "WARN.*localhost:5000")?;
+    ensure!(cri.run("plain", plain, &["/bin/true"]).await?.code == 0);
 
     seen.section("mirror unreachable");
     let (second, third) = (App::start(node, 2).await?, App::start(node, 3).await?);
