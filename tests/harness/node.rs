@@ -61,7 +61,7 @@ pub struct Setup {
     pub direct: bool,
     /// Whether only containerd's `hosts.toml` says how the registry is reached.
     pub only_hosts: bool,
-    /// Whether the snapshotter knows the mirror's `data_dir`.
+    /// Whether the snapshotter offers containerd's images to the mirror.
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
     pub experimental: Vec<&'static str>,
@@ -217,7 +217,9 @@ impl Node {
         let eager = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/eager-nydus-image.sh");
         let builder = if setup.idle_indexing { String::new() } else { format!("nydusimage_path = {eager:?}\n") };
         let mut sections = image_service.unwrap_or_default();
-        sections.extend(setup.shares_content.then(|| format!("[mirror]\ndata_dir = {:?}\n", dir.join("p2p"))));
+        let own_mirror =
+            format!("[mirror]\ndata_dir = {:?}\nshare_content = {}\n", dir.join("p2p"), setup.shares_content);
+        sections.extend((setup.shares_content || setup.alternative.is_none()).then_some(own_mirror));
         if let Some(private) = setup.private.as_ref().filter(|private| private.lazy_ca != private.ca) {
             // Hides containerd's CA.
             let folder = dir.join("hosts").join(&setup.registry);
