@@ -5,6 +5,7 @@ mod section;
 mod survey;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,15 +52,18 @@ pub(crate) struct Watcher {
     mirror: PathBuf,
     /// The process of the containerd that connected last.
     caller: watch::Receiver<Option<i32>>,
+    /// Held while files are read.
     state: Mutex<State>,
+    handover: Mutex<Option<Handover>>,
+    is_mirror_failing: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
     inspected: Option<i32>,
     cri: Cri,
-    survey: Option<Survey>,
-    handover: Option<Handover>,
+    survey: Survey,
+
     is_saved: bool,
 }
 
@@ -80,9 +84,18 @@ impl Watcher {
         // Without the file, the settings are found when containerd calls.
         let saved =
             input::read(&file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
-        let state = Mutex::new(State { cri: saved.unwrap_or_default().cri, ..State::default() });
+        let Saved { hosts, cri } = saved.unwrap_or_default();
+        let state = Mutex::new(State { cri, survey: Survey::saved(hosts), ..State::default() });
         hosts::follow(file.clone());
-        let watcher = Arc::new(Self { options, file, mirror, caller, state });
+        let watcher = Arc::new(Self {
+            options,
+            file,
+            mirror,
+            caller,
+            state,
+            handover: Mutex::default(),
+            is_mirror_failing: AtomicBool::new(false),
+        });
         watcher.update();
         tokio::spawn(watcher.clone().run());
         watcher
@@ -113,7 +126,7 @@ impl Watcher {
     fn update(&self) -> bool {
         let state = &mut *lock(&self.state);
         let caller = *self.caller.borrow();
-        let mut is_outdated = state.survey.as_ref().is_none_or(Survey::is_outdated);
+        let mut is_outdated = state.survey.is_outdated();
         if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
             match Cri::of_process(pid) {
                 Ok(cri) => is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri,
@@ -124,16 +137,15 @@ impl Watcher {
             }
         }
         if is_outdated {
-            let survey = Survey::take(&self.options.directories, &state.cri);
-            let is_new =
-                |problem: &&String| state.survey.as_ref().is_none_or(|before| !before.problems.contains(problem));
-            survey.problems.iter().filter(is_new).for_each(|problem| tracing::warn!("{problem}"));
+            let survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
+            let is_new = |problem: &&String| !state.survey.hosts.problems.contains(problem);
+            survey.hosts.problems.iter().filter(is_new).for_each(|problem| tracing::warn!("{problem}"));
             tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
-            state.handover = Some(Handover::of(&survey.hosts, self.options.lends));
-            state.survey = Some(survey);
+            *lock(&self.handover) = Some(Handover::of(&survey.hosts, self.options.lends));
+            state.survey = survey;
         }
-        if let Some(survey) = state.survey.as_ref().filter(|_| is_outdated || !state.is_saved) {
-            let saved = Saved { hosts: survey.hosts.clone(), cri: state.cri.clone() };
+        if is_outdated || !state.is_saved {
+            let saved = Saved { hosts: state.survey.hosts.clone(), cri: state.cri.clone() };
             let written = template::write(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
             state.is_saved = written.is_ok();
             if let (Err(error), true) = (written, is_outdated) {
@@ -144,9 +156,11 @@ impl Watcher {
     }
 
     async fn tell_mirror(&self) {
-        let Some(handover) = lock(&self.state).handover.clone() else { return };
-        if let Err(error) = handover.send(&self.mirror).await {
-            tracing::debug!(%error, "the mirror has not taken the hosts of registries; retrying");
+        let Some(handover) = lock(&self.handover).clone() else { return };
+        let outcome = handover.send(&self.mirror).await;
+        let was_failing = self.is_mirror_failing.swap(outcome.is_err(), Ordering::Relaxed);
+        if let (Err(error), false) = (outcome, was_failing) {
+            tracing::warn!(%error, "the mirror has not taken the hosts of registries; retrying");
         }
     }
 }
@@ -162,7 +176,8 @@ pub struct Handover {
 impl Handover {
     /// Leaves out the accounts, and without `lends` the other secrets.
     pub fn of(hosts: &Hosts, lends: bool) -> Self {
-        let mut hosts = Hosts { registries: hosts.registries.clone(), ..Hosts::default() };
+        let mut hosts =
+            Hosts { registries: hosts.registries.clone(), bundles: hosts.bundles.clone(), ..Hosts::default() };
         if !lends {
             hosts.registries.values_mut().flatten().for_each(Host::strip);
         }
@@ -170,15 +185,15 @@ impl Handover {
         Self { sha256: Algorithm::Sha256.digest(&body).to_string(), body: body.into() }
     }
 
-    /// Does nothing if the mirror has them, does not run, or is of an earlier release.
+    /// Does nothing if the mirror has them, does not answer, or is of an earlier release.
     pub async fn send(&self, data_dir: &Path) -> Result<(), Error> {
         let client = Client::mirror(data_dir).with_timeout(MIRROR_TIMEOUT);
         match client.get("/hosts").await {
             Ok(theirs) if theirs == self.sha256 => Ok(()),
             Ok(_) => client.call(Method::PUT, "/hosts", self.body.clone()).await.map(drop),
-            Err(Error::Connect(_)) => Ok(()),
-            Err(Error::Refused { status, .. }) if status == 404 => Ok(()),
-            Err(error) => Err(error),
+            Err(error @ Error::Refused { status, .. }) if status != 404 => Err(error),
+            // The next round asks again.
+            Err(_) => Ok(()),
         }
     }
 }

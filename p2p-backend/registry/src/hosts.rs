@@ -28,6 +28,10 @@ pub struct Hosts {
     pub registries: BTreeMap<String, Vec<Host>>,
     /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`.
     pub accounts: BTreeMap<String, String>,
+    /// The CAs of each file, by a name that stands for them in `registries`. Hundreds of hosts may share one large file.
+    pub bundles: BTreeMap<String, Vec<String>>,
+    /// What was passed over in containerd's files.
+    pub problems: Vec<String>,
 }
 
 /// One place that serves a registry's content.
@@ -47,6 +51,8 @@ pub struct Host {
     pub headers: Vec<(String, String)>,
     /// Its client certificates and headers were taken out.
     pub is_stripped: bool,
+    /// Only nerdctl uses it, which does not show it the image's credential.
+    pub is_ignored_by_cri: bool,
 }
 
 impl Default for Host {
@@ -60,15 +66,20 @@ impl Default for Host {
             certificates: Certificates::default(),
             headers: Vec::new(),
             is_stripped: false,
+            is_ignored_by_cri: false,
         }
     }
 }
 
 impl Hosts {
+    /// Returns the entry that applies to a name, as it is stored.
+    pub fn entry(&self, name: &str) -> Option<&Vec<Host>> {
+        self.registries.get(name).or(self.registries.get(DEFAULT))
+    }
+
     /// Returns the hosts of a registry, in the order in which they are tried.
     pub fn of(&self, registry: &str) -> Vec<Host> {
-        let entry = self.registries.get(&namespace(registry)).or(self.registries.get(DEFAULT));
-        let mut hosts = entry.cloned().unwrap_or_else(|| vec![Host::default()]);
+        let mut hosts = self.entry(&namespace(registry)).cloned().unwrap_or_else(|| vec![Host::default()]);
         // Many files name one server twice, as a `host` and as `server`. A second refusal could lock the account.
         if let [earlier @ .., last] = &hosts[..]
             && earlier.iter().any(|host| host.covers(last, registry))
@@ -76,6 +87,9 @@ impl Hosts {
             hosts.pop();
         }
         hosts.sort_by_key(|host| !host.pulls);
+        for Certificates { authorities, .. } in hosts.iter_mut().map(|host| &mut host.certificates) {
+            *authorities = authorities.iter().filter_map(|name| self.bundles.get(name)).flatten().cloned().collect();
+        }
         // containerd needs no settings for a registry on this machine.
         if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
             for own in hosts.iter_mut().filter(|host| host.root.is_none()) {
@@ -100,12 +114,17 @@ impl Host {
         })
     }
 
+    /// Whether it has no settings but its address.
+    pub fn is_bare(&self) -> bool {
+        *self == Self { root: self.root.clone(), ..Self::default() }
+    }
+
     /// Whether `later` can serve nothing that this one does not.
     fn covers(&self, later: &Self, registry: &str) -> bool {
         let root = later.root.clone().unwrap_or_else(|| format!("https://{}/v2", host_of(registry)));
-        let is_bare = *later == Self { root: later.root.clone(), ..Self::default() };
+
         let is_local = later.root.is_none() && root.parse().is_ok_and(|url| is_loopback(&url));
-        self == later || (is_bare && !is_local && self.pulls && self.resolves && self.root == Some(root))
+        self == later || (later.is_bare() && !is_local && self.pulls && self.resolves && self.root == Some(root))
     }
 
     /// Whether its requests show something that may open private content.

@@ -199,6 +199,12 @@ impl AuthCache {
         self.changed |= self.grants.remove(&self.keys.key(access)).is_some();
     }
 
+    /// Removes every grant. Their keys do not tell to which registry they belong.
+    pub fn revoke_all(&mut self) {
+        self.grants.clear();
+        self.changed = true;
+    }
+
     /// Removes the public grants of a blob that came with a peer's claim of its size.
     pub(crate) fn revoke_claimed(&mut self, object: Object) {
         self.grants.retain(|_, grant| grant.public != Some(object) || grant.size.is_some());

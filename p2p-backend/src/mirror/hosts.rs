@@ -55,7 +55,9 @@ impl HostsFile {
     fn apply(&self, table: &[u8]) -> io::Result<()> {
         let hosts: Hosts = serde_json::from_slice(table)?;
         let mut sha256 = lock(&self.sha256);
-        self.upstreams.links().follow(hosts, |registry| self.driver.lend(registry));
+        if self.upstreams.links().follow(hosts, |registry| self.driver.lend(registry)) {
+            self.driver.auth_cache(|cache, _| cache.revoke_all());
+        }
         *sha256 = Algorithm::Sha256.digest(table).to_string();
         Ok(())
     }

@@ -79,8 +79,10 @@ impl Table {
                 break;
             }
         }
-        let last = links.last().expect("a registry has a host").link.client.clone();
-        let mut link = Link::new(registry.to_owned(), last, true, lends);
+        // For tunnels and the registry's token service.
+        let own = hosts.iter().rfind(|host| !host.is_foreign_to(registry)).cloned().unwrap_or_default();
+        let client = Client::for_host(registry, &own, options.clone())?;
+        let mut link = Link::new(registry.to_owned(), client, true, lends);
         link.hosts = links;
         Ok(link)
     }
@@ -185,7 +187,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
 
 /// Returns the host that gets the `Authorization` of a repository's callers.
 pub(super) fn of_callers<'l>(link: &'l Link, repo: &str) -> &'l Link {
-    let mut hosts = link.hosts.iter().filter(|host| host.host.pulls);
+    let mut hosts = link.hosts.iter().filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
     hosts.clone().find(|host| host.is_private(repo)).or(hosts.next_back()).map_or(link, |host| &host.link)
 }
 

@@ -152,7 +152,8 @@ impl Links {
     }
 
     /// Reads registries at these hosts from now on. `lend` is called before a registry is read with a certificate or header.
-    pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) {
+    /// Returns whether a registry has lost those.
+    pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) -> bool {
         let table = Table { hosts: Arc::new(hosts), listen: self.listen, pools: self.pools.clone() };
         let mut followed = BTreeMap::new();
         for (registry, options) in &self.followers {
@@ -174,10 +175,11 @@ impl Links {
                 Err(error) => tracing::warn!(registry, %error, "its hosts are not followed; correct its hosts.toml"),
             }
         }
-        *lock(&self.followed) = followed;
+        let before = std::mem::replace(&mut *lock(&self.followed), followed);
         if let Some(unlisted) = &self.unlisted {
             unlisted.follow(table);
         }
+        before.iter().any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
     }
 
     /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use axum::http::{HeaderName, HeaderValue};
 use nydus_host::{input, text};
+use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{DEFAULT, Host, Hosts};
-use nydus_registry::http::{CertificateFile, authority, is_loopback};
+use nydus_registry::http::{CertificateFile, Certificates, HttpError, authority, is_loopback};
 use nydus_registry::registry::host_of;
 
 use super::Cri;
@@ -22,33 +23,54 @@ const USUAL_DIRECTORIES: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 /// Inode, size and time of change; none for a path that does not exist.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
+/// Whether CRI obeys an entry. If it may not, it pulls from the registry itself, which therefore stays a host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obeyed {
+    Yes,
+    Perhaps,
+    No,
+}
+
 /// The hosts of all registries at one time.
 #[derive(Debug, Default)]
 pub struct Survey {
     pub hosts: Hosts,
-    /// What was passed over, each with its fix.
-    pub problems: Vec<String>,
+    /// The table before this one.
+    earlier: Hosts,
+    /// The name in [`Hosts::bundles`] of each file that was read.
+    bundles: BTreeMap<PathBuf, String>,
     stamps: BTreeMap<PathBuf, Stamp>,
 }
 
 impl Survey {
     /// `first` are directories that come before containerd's, separated by colons. Blocks.
-    pub fn take(first: &str, cri: &Cri) -> Self {
-        let mut survey = Self::default();
-        survey.read_directories(first, |_| true);
-        survey.read_directories(&cri.config_path, |hosts| !cri.is_old || hosts.len() > 1);
+    pub fn take(first: &str, cri: &Cri, earlier: &Hosts) -> Self {
+        let mut survey = Self { earlier: earlier.clone(), ..Self::default() };
+        survey.read_directories(first, |_| Obeyed::Yes);
+        let front = Hosts { registries: std::mem::take(&mut survey.hosts.registries), ..Hosts::default() };
+        survey.read_directories(&cri.config_path, |hosts| {
+            if cri.is_old && hosts.len() == 1 { Obeyed::No } else { Obeyed::Yes }
+        });
         survey.read_older_settings(cri);
-        survey.read_directories(&cri.transfer_path, |_| false);
-        survey.read_directories(USUAL_DIRECTORIES, |_| false);
+        // Newer releases read these by default.
+        let others = if cri.config_path.is_empty() && !cri.is_old { Obeyed::Perhaps } else { Obeyed::No };
+        survey.read_directories(&cri.transfer_path, |_| others);
+        survey.read_directories(USUAL_DIRECTORIES, |_| others);
+        survey.put_in_front(&front);
         let accounts =
             cri.configs.iter().filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
         survey.hosts.accounts = accounts.collect();
         survey
     }
 
+    /// Stands for a survey of an earlier process.
+    pub(super) fn saved(hosts: Hosts) -> Self {
+        Self { hosts: Hosts { problems: Vec::new(), ..hosts }, ..Self::default() }
+    }
+
     /// Whether a file or folder has changed since. Blocks.
     pub(super) fn is_outdated(&self) -> bool {
-        self.stamps.iter().any(|(path, before)| stamp(path) != *before)
+        self.stamps.is_empty() || self.stamps.iter().any(|(path, before)| stamp(path) != *before)
     }
 
     /// Called before `path` is read, so that no change is missed.
@@ -56,8 +78,24 @@ impl Survey {
         self.stamps.entry(path.to_owned()).or_insert_with(|| stamp(path));
     }
 
-    /// `is_binding` tells whether CRI obeys an entry. If not, it pulls from the registry itself, which therefore stays a host.
-    fn read_directories(&mut self, directories: &str, is_binding: impl Fn(&[Host]) -> bool) {
+    /// Where an entry of `front` ends with the registry itself, it continues with containerd's way there.
+    fn put_in_front(&mut self, front: &Hosts) {
+        let mut joined = BTreeMap::new();
+        for name in front.registries.keys().chain(self.hosts.registries.keys()) {
+            let Some(mut hosts) = front.entry(name).cloned() else { continue };
+            if let Some(behind) = self.hosts.entry(name)
+                && hosts.pop_if(|last| last.is_bare() && !last.is_foreign_to(name)).is_some()
+            {
+                let is_new =
+                    |host: &&Host| hosts.iter().all(|known| known.root != host.root || known.headers != host.headers);
+                hosts.extend(Vec::from_iter(behind.iter().filter(is_new).cloned()));
+            }
+            joined.insert(name.clone(), hosts);
+        }
+        self.hosts.registries.extend(joined);
+    }
+
+    fn read_directories(&mut self, directories: &str, obeyed: impl Fn(&[Host]) -> Obeyed) {
         for directory in directories.split(':').filter(|path| !path.is_empty()).map(Path::new) {
             if self.hosts.registries.contains_key(DEFAULT) {
                 return;
@@ -72,8 +110,12 @@ impl Survey {
                 if !folder.is_dir() || self.hosts.registries.contains_key(&name) {
                     continue;
                 }
-                let mut hosts = self.read_folder(folder);
-                if !is_binding(&hosts) && hosts.iter().all(|host| host.is_foreign_to(&name)) {
+                let mut hosts = self.read_folder(folder, &name);
+                let obeyed = obeyed(&hosts);
+                for host in &mut hosts {
+                    host.is_ignored_by_cri |= obeyed == Obeyed::No && host.is_foreign_to(&name);
+                }
+                if obeyed != Obeyed::Yes && hosts.iter().all(|host| host.is_foreign_to(&name)) {
                     hosts.push(Host::default());
                 }
                 self.hosts.registries.insert(name, hosts);
@@ -81,16 +123,21 @@ impl Survey {
         }
     }
 
-    fn read_folder(&mut self, folder: &Path) -> Vec<Host> {
+    fn read_folder(&mut self, folder: &Path, name: &str) -> Vec<Host> {
         let path = folder.join("hosts.toml");
         self.watch(&path);
         let content = self.unless_absent(&path, input::read(&path, input::MAX_CONFIG));
+        let mut hosts = Vec::new();
         let mut sections = section::parse(&String::from_utf8_lossy(&content), folder).unwrap_or_else(|error| {
-            self.problems.push(format!(
-                "{} is passed over, as by containerd: {}",
+            self.hosts.problems.push(format!(
+                "{} is invalid, so containerd passes over it: {}",
                 path.display(),
                 text::report(&*error)
             ));
+            // A typing error ends new pulls, and must not end the containers that run.
+            hosts = self.earlier.registries.get(name).cloned().unwrap_or_default();
+            let is_used = |name: &String| hosts.iter().any(|host| host.certificates.authorities.contains(name));
+            self.hosts.bundles.extend(self.earlier.bundles.clone().into_iter().filter(|(name, _)| is_used(name)));
             vec![Section::default()]
         });
         // containerd 1.x takes a file without hosts for none, and so reads the certificates beside it.
@@ -99,7 +146,14 @@ impl Survey {
         {
             only.files = self.unless_absent(folder, CertificateFile::list(folder));
         }
-        sections.into_iter().map(|section| self.load(section)).collect()
+        let kept = hosts.len();
+        for section in sections {
+            let host = self.load(section);
+            if !hosts[..kept].contains(&host) {
+                hosts.push(host);
+            }
+        }
+        hosts
     }
 
     fn read_older_settings(&mut self, cri: &Cri) {
@@ -113,7 +167,9 @@ impl Survey {
                 match endpoint(address) {
                     Ok(host) => hosts.push(host),
                     Err(error) => {
-                        self.problems.push(format!("an endpoint of registry.mirrors.{name:?} is passed over: {error}"));
+                        self.hosts
+                            .problems
+                            .push(format!("an endpoint of registry.mirrors.{name:?} is passed over: {error}"));
                     }
                 }
             }
@@ -129,23 +185,44 @@ impl Survey {
     fn load(&mut self, Section { mut host, files }: Section) -> Host {
         for file in files {
             file.paths().iter().for_each(|path| self.watch(path));
-            if let Err(error) = host.certificates.add(&file) {
-                self.problems.push(format!("{error}; lazy reads go without them"));
+            let added = match &file {
+                CertificateFile::Authority(path) => {
+                    self.bundle(path).map(|name| host.certificates.authorities.push(name))
+                }
+                CertificateFile::Client(_) => host.certificates.add(&file),
+            };
+            if let Err(error) = added {
+                self.hosts.problems.push(format!("{error}; lazy reads go without them"));
             }
         }
         let is_invalid = |(name, value): &mut (String, String)| {
             HeaderName::try_from(&*name).is_err() || HeaderValue::try_from(&*value).is_err()
         };
         for (name, _) in host.headers.extract_if(.., is_invalid) {
-            self.problems.push(format!("the header {name:?} of a hosts.toml cannot be sent; correct it"));
+            self.hosts.problems.push(format!("the header {name:?} of a hosts.toml cannot be sent; correct it"));
         }
         host
+    }
+
+    /// Returns the name of the CAs in a file.
+    fn bundle(&mut self, path: &Path) -> Result<String, HttpError> {
+        if let Some(name) = self.bundles.get(path) {
+            return Ok(name.clone());
+        }
+        let mut found = Certificates::default();
+        found.add(&CertificateFile::Authority(path.to_owned()))?;
+        let name = Algorithm::Blake3.digest(found.authorities.concat().as_bytes()).to_string();
+        self.hosts.bundles.insert(name.clone(), found.authorities);
+        self.bundles.insert(path.to_owned(), name.clone());
+        Ok(name)
     }
 
     fn unless_absent<T: Default>(&mut self, path: &Path, read: io::Result<T>) -> T {
         read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
-                self.problems.push(format!("cannot read {}, so lazy reads do not follow it: {error}", path.display()));
+                self.hosts
+                    .problems
+                    .push(format!("cannot read {}, so lazy reads do not follow it: {error}", path.display()));
             }
             T::default()
         })

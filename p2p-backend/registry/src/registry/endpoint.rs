@@ -47,9 +47,15 @@ struct TokenHost {
     headers: HeaderMap,
     /// All challenges come from it, so it counts for every token service.
     is_only: bool,
+    is_plain: bool,
 }
 
 impl TokenHosts {
+    /// Whether a token service is on a host that the operator has configured without TLS.
+    pub(super) fn is_plain(&self, realm: &Url) -> bool {
+        lock(&self.0).iter().any(|known| known.is_plain && known.host == authority(realm))
+    }
+
     /// Adds the headers of the host that a token service belongs to, and returns its pool.
     pub(super) fn prepare(&self, request: &mut Request) -> Option<Http> {
         let hosts = lock(&self.0);
@@ -106,6 +112,7 @@ impl Client {
             host: other.0.host.clone(),
             http: other.0.http.clone(),
             headers: other.0.headers.clone(),
+            is_plain: other.0.scheme == Scheme::Http,
             is_only: Arc::ptr_eq(&self.0, &other.0),
         });
     }

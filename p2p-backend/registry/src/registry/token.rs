@@ -200,7 +200,8 @@ impl Identity {
             (state.credential.clone(), state.get_only.contains(&key.realm))
         };
         let shows = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
-        if shows && (key.from_tls || self.tls_only) && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
+        let needs_tls = key.from_tls || (self.tls_only && !self.hosts.is_plain(&key.realm));
+        if shows && needs_tls && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
             return Err(RegistryError::WouldLeak { to: loggable(&key.realm) });
         }
         if let Credential::Identity(_) = credential {

@@ -22,6 +22,7 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(10);
 pub(super) struct HostAccess {
     pub(super) resolves: bool,
     is_foreign: bool,
+    is_ignored_by_cri: bool,
     /// From containerd's configuration.
     configured: Option<Credential>,
     image: Mutex<Credential>,
@@ -48,6 +49,7 @@ impl HostAccess {
         Self {
             resolves: host.resolves,
             is_foreign,
+            is_ignored_by_cri: host.is_ignored_by_cri,
             configured,
             image: Mutex::new(image.clone()),
             search: tokio::sync::Mutex::default(),
@@ -88,7 +90,9 @@ impl HostAccess {
         let own_login = login(self.is_foreign.then(|| client.host().to_owned())).await;
         let mut others: Vec<_> = own_login.into_iter().chain(self.configured.clone()).collect();
         // A token is good only where it was issued.
-        others.extend(Some(image.clone()).filter(|image| !matches!(image, Credential::Bearer(_))));
+        others.extend(
+            Some(image.clone()).filter(|image| !self.is_ignored_by_cri && !matches!(image, Credential::Bearer(_))),
+        );
         others.retain(|other| *other != Credential::Anonymous && !client.uses(other));
         others.dedup();
         for other in others {

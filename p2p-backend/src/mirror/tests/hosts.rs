@@ -83,3 +83,18 @@ async fn silent_host_is_asked_last() {
     }
     assert_eq!(silent.requests().len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_end_with_the_lent_header() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = MockRegistry::start();
+    site.only("a", "Basic node");
+    let path = site.blob("a", b"content");
+    let node = start(dir.path(), "").await;
+    let mut lent = host(&site);
+    lent["headers"] = json!([["Authorization", "Basic node"]]);
+    for (host, status) in [(lent, 200), (host(&site), 401)] {
+        hand_over(dir.path(), &[host]).await;
+        assert_eq!(send(node.get(&path)).await.0, status);
+    }
+}

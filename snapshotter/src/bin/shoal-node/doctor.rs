@@ -81,6 +81,9 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
     runtime::containerd(found, node, config).await;
+    for problem in nydus_registry::hosts::of_node().iter().flat_map(|hosts| &hosts.problems) {
+        found.problem(problem, "correct that file; no restart is needed");
+    }
     count += found.print("containerd");
     let kubelet = found.check(Kubelet::find(), "stop the kubelet that is not this node's").flatten();
     runtime::kubelet(found, kubelet.as_ref(), node, config).await;

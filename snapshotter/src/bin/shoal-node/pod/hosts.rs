@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use nydus_registry::hosts::Hosts;
 use nydus_snapshotter::hosts::{Cri, Handover, Survey};
 
 use super::host;
@@ -15,6 +16,7 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Courier {
     cri: Cri,
+    hosts: Hosts,
     inspected: Option<Instant>,
 }
 
@@ -33,13 +35,16 @@ impl Courier {
             }
         }
         let cri = self.cri.clone();
+        let earlier = self.hosts.clone();
         let data_dir = settings.mirror_directory.join("data");
-        let (survey, data_dir) = host::enter(move || Ok((Survey::take("", &cri), data_dir.canonicalize()?))).await?;
+        let (survey, data_dir) =
+            host::enter(move || Ok((Survey::take("", &cri, &earlier), data_dir.canonicalize()?))).await?;
         // This thread sees the pod's files.
         let data_dir = Path::new("/proc/1/root").join(data_dir.strip_prefix("/")?);
-        let handover = Handover::of(&survey.hosts, settings.lends_hosts);
+        self.hosts = survey.hosts;
+        let handover = Handover::of(&self.hosts, settings.lends_hosts);
         handover.send(&data_dir).await.context("handing containerd's hosts to the mirror")?;
-        anyhow::ensure!(survey.problems.is_empty(), survey.problems.join("; "));
+        anyhow::ensure!(self.hosts.problems.is_empty(), self.hosts.problems.join("; "));
         Ok(())
     }
 }
