@@ -197,6 +197,9 @@ pub(crate) fn advice(error: &RegistryError) -> &'static str {
         }
         RegistryError::Refused(refusal) if refusal.by_mirror => "; see the log of the mirror",
         RegistryError::Refused(refusal) if refusal.status.is_server_error() => "; see the log of the registry",
+        RegistryError::Refused(refusal) if matches!(refusal.status.as_u16(), 401 | 403 | 404) => {
+            "; check that this host has the image and accepts the credential, or that the next host can be reached"
+        }
         RegistryError::Short { .. } | RegistryError::Refused(_) => {
             "; the stored blob may be truncated or wrong: push the image again"
         }

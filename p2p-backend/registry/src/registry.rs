@@ -332,6 +332,11 @@ impl Client {
         !lock(&self.0.wanted).is_empty()
     }
 
+    /// Returns whether a request that was `sent` then would now get another token.
+    pub(crate) fn drop_old_tokens(&self, sent: tokio::time::Instant) -> bool {
+        self.0.identity.drop_old_tokens(sent)
+    }
+
     /// Clears the cached challenges and redirect targets.
     pub(crate) fn forget(&self) {
         lock(&self.0.wanted).clear();

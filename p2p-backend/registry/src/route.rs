@@ -298,7 +298,16 @@ impl Route {
     ) -> Result<Served, SourceError> {
         let priority = priority.clone();
         let request = SourceRequest::Bytes { range: stored, priority, avoid: Avoid::Mirrors, progress: &|_| {} };
-        self.read_bytes(blob, &request, urgency, is_valid).await
+        let mut served = self.read_bytes(blob, &request, urgency, is_valid).await?;
+        let Some(sources) = self.registry() else { return Ok(served) };
+        for _ in 1..sources.all().iter().filter(|source| !source.is_mirror()).count() {
+            if is_valid(&served.bytes) {
+                break;
+            }
+            sources.put_last(&served.source);
+            served = self.read_bytes(blob, &request, urgency, is_valid).await?;
+        }
+        Ok(served)
     }
 
     async fn read_bytes(

@@ -374,3 +374,58 @@ async fn warm_up_saves_token_and_redirect() {
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!([&origin, &service, &store].map(|server| server.seen().len()), [before, 1, 2]);
 }
+
+#[tokio::test]
+async fn token_that_expires_without_a_401_is_replaced() {
+    let expire = async |status: u16| {
+        let serial = Arc::new(AtomicUsize::new(0));
+        let current = serial.clone();
+        let origin = Server::start(move |seen| match seen.header("authorization") {
+            _ if seen.path() == "/token" => Reply::new(200).body(format!(r#"{{"token": "{}"}}"#, current.load(SeqCst))),
+            "" => Reply::new(401).header("WWW-Authenticate", "Bearer realm=\"/token\""),
+            token if token == format!("Bearer {}", current.load(SeqCst)) => good(seen),
+            _ => Reply::new(status),
+        })
+        .await;
+        let route = route(&origin.host(), json!([]), options());
+        assert_eq!(read(&route).await.unwrap(), expected());
+        // The token's age is the subject.
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        serial.store(1, SeqCst);
+        assert_eq!(read(&route).await.unwrap(), expected(), "{status}");
+    };
+    futures::future::join_all([400, 403, 404].map(expire)).await;
+}
+
+#[tokio::test]
+async fn capped_ranges_are_continued() {
+    let origin = Server::start(|seen| {
+        let (first, last) = seen.header("range")["bytes=".len()..].split_once('-').unwrap();
+        let first: usize = first.parse().unwrap();
+        let last = last.parse::<usize>().unwrap().min(first + 20_000);
+        Reply::new(206)
+            .header("Content-Range", format!("bytes {first}-{last}/90000"))
+            .body(sample(90_000).slice(first..=last))
+    })
+    .await;
+    let read = route(&origin.host(), json!([]), options()).read(&blob(), 5..70_000, Urgency::Demand).await;
+    assert_eq!(read.unwrap(), sample(90_000)[5..70_000]);
+}
+
+#[tokio::test]
+async fn host_that_is_always_late_is_waited_for() {
+    let origin = Server::start(good).await;
+    let scanner = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let limits = RouteOptions { registry_limits: short_timeouts(), ..with_deadline(60_000) };
+    let route = route(&scanner.local_addr().unwrap().to_string(), json!([]), limits);
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = scanner.accept().await {
+            let mut server = tokio::net::TcpStream::connect(origin.host()).await.unwrap();
+            tokio::spawn(async move {
+                tokio::time::sleep(short_timeouts().first_byte * 3).await;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    assert_eq!(read(&route).await.unwrap(), expected());
+}

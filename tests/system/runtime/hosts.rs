@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_test_support::authority::Authority;
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::wait;
 use nydus_tests::image::{self, Layer, rawtar};
 use nydus_tests::needs::{CONTAINERD, met};
@@ -192,5 +193,21 @@ async fn host_gets_its_own_login() -> Result<()> {
     site.mount(NAME, "behind").await?;
     site.read("behind", 0)?;
     assert!(closed.take_contact());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_with_wrong_bytes_is_passed_over() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let site = Site::start(true).await?;
+    let corrupt = MockRegistry::start();
+    site.configure(NAME, &format!("[host.{:?}]\n[host.'http://{}']", corrupt.url(), site.registry.host))?;
+    site.push("app").await?;
+    site.mount(NAME, "app").await?;
+    corrupt.answer_any_digest(&vec![7; 100_000]);
+    site.read("app", 0)?;
+    assert!(corrupt.sent() > 0);
     Ok(())
 }

@@ -344,6 +344,35 @@ impl Client {
         self.blob(repository, digest, &BlobRequest::range(range)).await?.read(length).await
     }
 
+    /// The same with another first-byte timeout.
+    pub(crate) async fn blob_range_within(
+        &self,
+        repository: &str,
+        digest: &str,
+        range: Range<u64>,
+        limit: Duration,
+    ) -> Result<Bytes, RegistryError> {
+        let length = range.end - range.start;
+        let request = BlobRequest::range(range);
+        let call = Call { patience: Some(limit), ..self.blob_call(Method::GET, repository, digest, &request).await? };
+        self.stream(self.fetch(&call).await?, &request)?.read(length).await
+    }
+
+    /// The same from a host that sends at most `step` bytes for a request.
+    pub(crate) async fn blob_range_in_steps(
+        &self,
+        repository: &str,
+        digest: &str,
+        range: Range<u64>,
+        step: u64,
+    ) -> Result<Bytes, RegistryError> {
+        let mut bytes = BytesMut::new();
+        for start in range.clone().step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
+            bytes.extend_from_slice(&self.blob_range(repository, digest, start..range.end.min(start + step)).await?);
+        }
+        Ok(bytes.freeze())
+    }
+
     async fn blob_call<'c>(
         &self,
         method: Method,

@@ -29,6 +29,8 @@ use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 const CLIENT_ID: &str = "shoal-registry-client";
 /// The protocol's default token lifetime.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
+/// A younger token is not suspected of having expired.
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
 /// Caps the lifetime that a token service declares.
 const MAX_LIFETIME: Duration = Duration::from_secs(86_400);
 /// A token is renewed this long before it expires, or a quarter of its lifetime if that is shorter.
@@ -64,6 +66,7 @@ struct Held {
 
 struct Token {
     text: String,
+    since: Instant,
     renew: Instant,
     end: Instant,
 }
@@ -83,6 +86,8 @@ struct State {
     credential: Credential,
     /// The static token was refused.
     static_refused: bool,
+    /// When tokens were last dropped on suspicion.
+    dropped: Option<Instant>,
     slots: HashMap<TokenKey, Arc<Slot>>,
     /// Token services that do not support POST.
     get_only: HashSet<Url>,
@@ -153,6 +158,17 @@ impl Identity {
         {
             held.token = None;
         }
+    }
+
+    /// Drops the tokens that may have expired when a request was `sent`. Returns whether any were dropped since then.
+    pub(super) fn drop_old_tokens(&self, sent: Instant) -> bool {
+        let state = &mut *lock(&self.state);
+        for mut held in state.slots.values().filter_map(|slot| slot.held.try_lock().ok()) {
+            if held.token.take_if(|token| token.since + MIN_LIFETIME < sent).is_some() {
+                state.dropped = Some(Instant::now());
+            }
+        }
+        state.dropped.is_some_and(|dropped| dropped >= sent)
     }
 
     /// Returns a token for `key`, from the cache or from the token service. With `is_optional`, a cached failure is returned without a
@@ -337,7 +353,7 @@ fn parse(body: &[u8], now: Instant) -> Option<Token> {
         Some(seconds) if seconds >= 1.0 => Duration::from_secs_f64(seconds.min(MAX_LIFETIME.as_secs_f64())),
         _ => DEFAULT_LIFETIME,
     };
-    Some(Token { text, renew: now + (life - MARGIN.min(life / 4)), end: now + life })
+    Some(Token { text, since: now, renew: now + (life - MARGIN.min(life / 4)), end: now + life })
 }
 
 #[cfg(test)]

@@ -28,14 +28,18 @@ impl Route {
     ) -> Result<Option<T>, RegistryError> {
         let Some(sources) = self.registry() else { return Ok(None) };
         let mut outcome = Ok(None);
+        let mut has_host_failed = false;
         for source in sources.choose(Avoid::Nothing) {
             if needs_trust && source.host.as_ref().is_some_and(|host| !host.resolves) {
                 continue;
             }
-            outcome = source.ask(|client| ask(client, sources.repository.clone())).await.map(Some);
-            if outcome.is_ok() {
-                break;
+            match source.ask(|client| ask(client, sources.repository.clone())).await {
+                Ok(answer) => return Ok(Some(answer)),
+                // In a closed network the later hosts are never reached, which explains nothing.
+                Err(RegistryError::Http(_)) if has_host_failed => {}
+                Err(error) => outcome = Err(error),
             }
+            has_host_failed |= source.last;
         }
         outcome
     }

@@ -45,6 +45,8 @@ impl Sources {
                 match source.classify(&error, Urgency::Demand) {
                     RetryAction::Stop(failure) => failures.push(failure(error)),
                     _ if is_unreachable => failures.push(Failure::Unavailable(error)),
+                    // Behind a site's mirror, a closed network drops the packets for the registry.
+                    _ if !failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
                     RetryAction::Retry | RetryAction::RetryBriefly => return None,
                 }
             } else if !is_unreachable && error.status().is_none_or(|status| status == StatusCode::TOO_MANY_REQUESTS) {

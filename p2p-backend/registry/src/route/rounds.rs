@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use nydus_rafs::BlobId;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,9 @@ const MALFORMED_ROUNDS: u32 = 4;
 /// Rounds of a prefetch: no reader is waiting, and a demand read retries anyway.
 const PREFETCH_ROUNDS: u32 = 2;
 
+/// The request for a late answer begins after this fraction of the first-byte timeout.
+const LATE_DELAY_DIVISOR: u32 = 10;
+
 impl Route {
     /// Tries the sources in rounds until one succeeds, one fails permanently, or the deadline passes.
     pub(super) async fn read_with_retry(
@@ -38,12 +42,38 @@ impl Route {
         if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
             deadline = deadline.min(began + self.0.options.outage_wait);
         }
-        let outcome = self.rounds(sources, blob, request, urgency, deadline).await;
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.rounds(sources, blob, request, urgency, deadline) => outcome,
+            Some(reply) = self.wait_for_late_host(sources, blob, request, deadline), if urgency == Urgency::Demand => Ok(reply),
+        };
         outcome.map_err(|failure| {
             let error = failure.into_error(sources.kind, sources.place.to_string(), blob.clone(), began.elapsed());
             self.log(blob, &error, urgency);
             error
         })
+    }
+
+    /// A host that scans or fetches a blob first outlasts each attempt of the rounds, which are short because a connection may be dead.
+    /// So one request waits beside them until the deadline.
+    async fn wait_for_late_host(
+        &self,
+        sources: &Sources,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        deadline: Instant,
+    ) -> Option<Reply> {
+        let SourceRequest::Bytes { range, .. } = request else { return None };
+        let source = sources.late.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
+        // A host that has recovered answers the rounds first.
+        tokio::time::sleep(source.client.http().timeouts().first_byte / LATE_DELAY_DIVISOR).await;
+        let digest = format!("sha256:{blob}");
+        let limit = deadline.saturating_duration_since(Instant::now());
+        let read = source.client.blob_range_within(&sources.repository, &digest, range.clone(), limit).boxed().await;
+        let bytes = read.inspect_err(|error| tracing::debug!(%blob, %error, "no late answer either")).ok()?;
+        sources.note_round(true);
+        self.0.options.counters.arrived(request.length(), false);
+        Some((SourceResponse::Bytes(bytes, false), Arc::clone(source.name()), false))
     }
 
     async fn rounds(
@@ -58,6 +88,7 @@ impl Route {
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
         let mut renewals = 0;
+        let mut may_drop_token = true;
         for round in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
@@ -67,6 +98,8 @@ impl Route {
             let mut undecided = sources.all().iter().filter(|source| source.last).count();
             let mut refusals = Vec::new();
             let mut garbled = 0;
+            let mut late = None;
+            let mut suspects = Vec::new();
             let mut has_host_failed = false;
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
@@ -79,6 +112,7 @@ impl Route {
                 let error = match outcome {
                     Ok(Ok(answer)) => {
                         source.succeeded();
+                        sources.late.send_if_modified(|late| late.take().is_some());
                         sources.note_round(true);
                         self.0.options.counters.arrived(request.length(), source.is_mirror());
                         return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
@@ -97,6 +131,13 @@ impl Route {
                     }
                 };
                 tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
+                if matches!(error, RegistryError::Http(HttpError::Silent { .. })) && !source.is_mirror() {
+                    late.get_or_insert(source.clone());
+                }
+                // Not every registry refuses an expired token with 401.
+                if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
+                    suspects.push((source.clone(), now));
+                }
                 match source.classify(&error, urgency) {
                     RetryAction::Retry => {}
                     RetryAction::RetryBriefly => garbled += 1,
@@ -114,6 +155,14 @@ impl Route {
                     last = Some(error);
                 }
                 has_host_failed |= source.last;
+            }
+            if late.is_some() {
+                sources.late.send_replace(late);
+            }
+            suspects.retain(|(source, sent)| source.client.drop_old_tokens(*sent));
+            if !suspects.is_empty() {
+                may_drop_token = false;
+                continue;
             }
             let refusal = refusals.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
             if matches!(refusal, Some(Failure::Denied(_)))

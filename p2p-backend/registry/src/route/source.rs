@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
@@ -27,6 +28,9 @@ use crate::store;
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// Caps `Retry-After`: rate limits are lifted early, and credentials change.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+/// A host may send less of a range than it is asked for, but hardly less than this.
+const MIN_STEP: u64 = 16 << 10;
 
 /// A request to a source.
 pub(super) enum SourceRequest<'p> {
@@ -165,13 +169,14 @@ impl Source {
         }
     }
 
-    pub(super) async fn send(
-        &self,
-        repository: &str,
-        blob: &BlobId,
-        request: &SourceRequest<'_>,
-    ) -> Result<SourceResponse, RegistryError> {
-        self.ask(|client| self.send_with(client, repository, blob, request)).await
+    /// Boxed, or a caller that spawns a read would exceed the compiler's depth for proving it `Send`.
+    pub(super) fn send<'a>(
+        &'a self,
+        repository: &'a str,
+        blob: &'a BlobId,
+        request: &'a SourceRequest<'_>,
+    ) -> BoxFuture<'a, Result<SourceResponse, RegistryError>> {
+        Box::pin(self.ask(move |client| self.send_with(client, repository, blob, request)))
     }
 
     async fn send_with(
@@ -197,7 +202,15 @@ impl Source {
                 if self.is_mirror() {
                     blob_request.headers = hints(urgency, *avoid);
                 }
-                let mut stream = client.blob(repository, &digest, &blob_request).await?;
+                let mut stream = match client.blob(repository, &digest, &blob_request).await {
+                    Err(short @ RegistryError::Short { have: step @ MIN_STEP.., .. }) if self.last => {
+                        // If that fails too, the blob is short and not the host's ranges.
+                        let bytes =
+                            Box::pin(client.blob_range_in_steps(repository, &digest, range.clone(), step)).await;
+                        return Ok(SourceResponse::Bytes(bytes.map_err(|_| short)?, false));
+                    }
+                    stream => stream?,
+                };
                 if self.is_mirror() && urgency == Urgency::Prefetch {
                     stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }

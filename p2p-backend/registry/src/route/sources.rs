@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::lineup::{Lineup, Setup};
@@ -28,6 +28,8 @@ pub(super) struct Sources {
     setup: Setup,
     current: Mutex<Current>,
     pub(super) renewal: Option<Renewal>,
+    /// A host that has not answered in time, while no other source has served.
+    pub(super) late: watch::Sender<Option<Arc<Source>>>,
     /// How often the credential was replaced.
     pub(super) replaced: AtomicU64,
     /// When the first failed round since the last success ended.
@@ -93,6 +95,7 @@ impl Sources {
             current: Mutex::new(Current { lineup, table, credential }),
             renewal,
             replaced: AtomicU64::new(0),
+            late: watch::Sender::default(),
             unanswered: Mutex::default(),
         })
     }
@@ -113,6 +116,12 @@ impl Sources {
             }
         }
         current.lineup.all.clone()
+    }
+
+    /// Has a host that has sent corrupt data asked after the others.
+    pub(super) fn put_last(&self, name: &Arc<str>) {
+        tracing::warn!(place = %self.place, source = %name, "corrupt data; trying the registry's other hosts");
+        lock(&self.current).lineup.all.sort_by_key(|source| !source.is_mirror() && Arc::ptr_eq(&source.name, name));
     }
 
     pub(super) fn set_credential(&self, credential: Credential) {
