@@ -95,6 +95,22 @@ async fn existing_blob_is_not_uploaded_twice() {
 }
 
 #[tokio::test]
+async fn blob_is_patched_where_put_takes_no_body() {
+    for status in [400, 405] {
+        let sessions = Arc::new(Mutex::new(Sessions::default()));
+        let inner = Arc::clone(&sessions);
+        let server = Server::start(move |seen| match seen.method == "PUT" && !seen.body.is_empty() {
+            true => Reply::new(status),
+            false => inner.lock().unwrap().answer(seen),
+        })
+        .await;
+        let blob = sample(1000);
+        server.client().push_blob("r", &digest(&blob), blob.clone()).await.unwrap();
+        assert_eq!(sessions.lock().unwrap().done[&digest(&blob)], blob);
+    }
+}
+
+#[tokio::test]
 async fn unknown_length_stream_uploads() {
     for length in [None, Some(30_000)] {
         let (server, sessions) = registry(0).await;

@@ -73,14 +73,13 @@ impl Client {
         self.session(repository, Access::Push, &response)
     }
 
-    /// Uploads a blob from memory, unless it exists. Restarts a lost session once.
+    /// Uploads a blob from memory, unless it exists. Restarts a lost session once, and uses PATCH if a PUT may have no body.
     pub async fn push_blob(&self, repository: &str, digest: &str, bytes: Bytes) -> Result<(), RegistryError> {
         if self.has_blob(repository, digest).await? {
             return Ok(());
         }
         for last in [false, true] {
-            let attempt = async { self.start_upload(repository).await?.finish(digest, bytes.clone()).await };
-            match attempt.await {
+            match self.upload_bytes(repository, digest, bytes.clone()).await {
                 Err(error) if !last && is_lost_session(&error) => {
                     tracing::debug!(repository, digest, %error, "starting the upload again");
                 }
@@ -88,6 +87,24 @@ impl Client {
             }
         }
         unreachable!("the last attempt returns")
+    }
+
+    async fn upload_bytes(&self, repository: &str, digest: &str, bytes: Bytes) -> Result<(), RegistryError> {
+        // A wrong digest also gets 400.
+        let is_intact = || digest == format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
+        let whole = self.start_upload(repository).await?;
+        match whole.finish(digest, bytes.clone()).await {
+            Err(error) if !bytes.is_empty() && may_refuse_body(&error) && is_intact() => {
+                tracing::debug!(repository, digest, %error, "uploading the blob with PATCH");
+            }
+            outcome => return outcome,
+        }
+        // The session may have kept some of the bytes.
+        whole.cancel().await;
+        let mut upload = self.start_upload(repository).await?;
+        let length = bytes.len() as u64;
+        upload.stream(Some(length), futures::stream::iter([std::io::Result::Ok(bytes)])).await?;
+        upload.finish(digest, Bytes::new()).await
     }
 
     /// Writes a manifest under a tag or its digest; returns the digest of the bytes.
@@ -168,6 +185,11 @@ impl Client {
         let min_part = min_part.and_then(|min_part| min_part.to_str().ok()?.trim().parse().ok()).unwrap_or(0);
         Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, min_part })
     }
+}
+
+/// Returns whether the PUT that failed with `error` may succeed without a body.
+fn may_refuse_body(error: &RegistryError) -> bool {
+    matches!(error.status().map(|status| status.as_u16()), Some(400 | 405 | 413 | 415 | 416 | 501))
 }
 
 /// Returns whether a new session may succeed after `error`.
