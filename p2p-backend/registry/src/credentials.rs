@@ -173,6 +173,9 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
 
 /// Locates Docker's configuration file and selects its entry for a registry.
 pub mod docker_config {
+    #[doc(hidden)]
+    pub mod helpers;
+
     use std::collections::BTreeMap;
     use std::path::PathBuf;
 

@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
-use nydus_registry::credentials::{Credential, IDENTITY};
+use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
 
+use super::lookups::{Answer, Outlook};
+use crate::config::find_program;
 use crate::labels::PullSecret;
 
 /// How long a mount waits for a credential helper or provider.
@@ -110,18 +112,32 @@ pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCrede
     pulls.iter().map(ResolvedCredential::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
 }
 
-pub(super) fn from_docker(registry: &str) -> Option<ResolvedCredential> {
-    match Credential::from_docker_config(registry) {
-        Ok(Credential::Basic { user, password }) => return Some(ResolvedCredential::Basic { user, password }),
-        Ok(Credential::Bearer(token)) => return Some(ResolvedCredential::Token(token)),
-        // nydusd exchanges it for access tokens.
-        Ok(Credential::Identity(token)) => {
-            return Some(ResolvedCredential::Basic { user: IDENTITY.to_owned(), password: token });
+fn from_docker(registry: &str) -> Option<ResolvedCredential> {
+    ask_docker(registry).found.pop()
+}
+
+pub(super) fn ask_docker(registry: &str) -> Answer {
+    let answer = match Credential::from_docker_config(registry) {
+        Ok(credential) => Answer::issued(Vec::from_iter(resolve(credential))),
+        Err(error) => {
+            tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration");
+            Answer { found: Vec::new(), outlook: Outlook::Failing }
         }
-        Ok(Credential::Anonymous) => {}
-        Err(error) => tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration"),
+    };
+    let path = std::env::var_os("PATH");
+    let is_installed = |program: &String| find_program(program.as_ref(), None, path.as_deref()).is_some();
+    let has_helper = docker_config::helpers::programs(registry).iter().any(is_installed);
+    if has_helper { answer } else { Answer { outlook: Outlook::Settled, ..answer } }
+}
+
+fn resolve(credential: Credential) -> Option<ResolvedCredential> {
+    match credential {
+        Credential::Basic { user, password } => Some(ResolvedCredential::Basic { user, password }),
+        Credential::Bearer(token) => Some(ResolvedCredential::Token(token)),
+        // nydusd exchanges it for access tokens.
+        Credential::Identity(token) => Some(ResolvedCredential::Basic { user: IDENTITY.to_owned(), password: token }),
+        Credential::Anonymous => None,
     }
-    None
 }
 
 #[cfg(test)]

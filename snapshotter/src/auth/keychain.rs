@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use nydus_registry::registry::Reference;
 
-use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, from_docker, lookup_with_timeout};
-use crate::auth::lookups::{Lookup, Lookups};
+use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, ask_docker, lookup_with_timeout};
+use crate::auth::lookups::{Lookup, Lookups, Outlook};
 use crate::auth::providers::Providers;
 use crate::kubernetes::secrets::Secrets;
 use crate::labels::PullSecret;
@@ -57,7 +57,7 @@ impl Keychain {
         image: &Reference,
         rejected: &[ResolvedCredential],
         timeout: Duration,
-    ) -> Option<ResolvedCredential> {
+    ) -> Result<ResolvedCredential, Outlook> {
         let registry = image.registry().to_owned();
         let name = format!("{registry}/{}", image.repository());
         let mut lookups = Vec::new();
@@ -69,7 +69,7 @@ impl Keychain {
                 lookups.push(Lookup { key, run: Arc::new(move || providers.renew(&provider, &name)) });
             }
         }
-        lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || Vec::from_iter(from_docker(&registry))) });
+        lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || ask_docker(&registry)) });
         self.lookups.first(&lookups, rejected, timeout)
     }
 

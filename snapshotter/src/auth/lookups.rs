@@ -18,7 +18,33 @@ const CURRENT: Duration = Duration::from_secs(3);
 pub(super) struct Lookup {
     /// Equal for equal questions.
     pub(super) key: String,
-    pub(super) run: Arc<dyn Fn() -> Vec<ResolvedCredential> + Send + Sync>,
+    pub(super) run: Arc<dyn Fn() -> Answer + Send + Sync>,
+}
+
+/// What asking again may bring if an answer has no new credential. The later, the longer that is worth waiting for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Outlook {
+    /// No program issues the credential, so only a person can replace it.
+    #[default]
+    Settled,
+    /// A program has issued it, and may lag behind the registry.
+    Lagging,
+    /// A program has failed or hangs.
+    Failing,
+}
+
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) found: Vec<ResolvedCredential>,
+    pub(super) outlook: Outlook,
+}
+
+impl Answer {
+    /// The answer of a program that has succeeded.
+    pub(super) fn issued(found: Vec<ResolvedCredential>) -> Self {
+        let outlook = if found.is_empty() { Outlook::Settled } else { Outlook::Lagging };
+        Self { found, outlook }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -30,7 +56,7 @@ pub(super) struct Lookups {
 #[derive(Debug)]
 enum Run {
     Running,
-    Ended { began: Instant, ended: Instant, found: Vec<ResolvedCredential> },
+    Ended { began: Instant, ended: Instant, answer: Answer },
 }
 
 impl Lookups {
@@ -40,18 +66,20 @@ impl Lookups {
         lookups: &[Lookup],
         rejected: &[ResolvedCredential],
         timeout: Duration,
-    ) -> Option<ResolvedCredential> {
+    ) -> Result<ResolvedCredential, Outlook> {
         let asked = Instant::now();
         let mut runs = lock(&self.runs);
         runs.retain(|_, run| !matches!(run, Run::Ended { ended, .. } if ended.elapsed() > CURRENT));
         let mut open = Vec::from_iter(lookups);
+        let mut outlook = Outlook::Settled;
         loop {
             for lookup in std::mem::take(&mut open) {
-                if let Some(Run::Ended { began, found, .. }) = runs.get(&lookup.key) {
-                    if let Some(found) = found.iter().find(|found| !rejected.contains(found)) {
-                        return Some(found.clone());
+                if let Some(Run::Ended { began, answer, .. }) = runs.get(&lookup.key) {
+                    if let Some(found) = answer.found.iter().find(|found| !rejected.contains(found)) {
+                        return Ok(found.clone());
                     }
                     if *began >= asked {
+                        outlook = outlook.max(answer.outlook);
                         continue;
                     }
                 }
@@ -60,7 +88,10 @@ impl Lookups {
                 }
                 open.push(lookup);
             }
-            let left = timeout.checked_sub(asked.elapsed()).filter(|_| !open.is_empty())?;
+            if open.is_empty() {
+                return Err(outlook);
+            }
+            let left = timeout.checked_sub(asked.elapsed()).ok_or(Outlook::Failing)?;
             runs = self.ended.wait_timeout(runs, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
@@ -69,8 +100,8 @@ impl Lookups {
         let own = self.clone();
         std::thread::spawn(move || {
             let began = Instant::now();
-            let found = run();
-            lock(&own.runs).insert(key, Run::Ended { began, ended: Instant::now(), found });
+            let answer = run();
+            lock(&own.runs).insert(key, Run::Ended { began, ended: Instant::now(), answer });
             own.ended.notify_all();
         });
     }
@@ -90,20 +121,20 @@ mod tests {
         let hangs = move || {
             RUNS.fetch_add(1, Ordering::Relaxed);
             drop(lock(&RELEASE));
-            vec![token("late")]
+            Answer::issued(vec![token("late")])
         };
         let both = [
             Lookup { key: "hangs".into(), run: Arc::new(hangs) },
-            Lookup { key: "quick".into(), run: Arc::new(move || vec![token("quick")]) },
+            Lookup { key: "quick".into(), run: Arc::new(move || Answer::issued(vec![token("quick")])) },
         ];
         let lookups = Arc::new(Lookups::default());
         let forever = Duration::from_secs(600);
         let hanging = lock(&RELEASE);
-        assert_eq!(lookups.first(&both, &[], forever), Some(token("quick")));
-        assert_eq!(lookups.first(&both, &[token("quick")], Duration::from_millis(20)), None);
+        assert_eq!(lookups.first(&both, &[], forever), Ok(token("quick")));
+        assert_eq!(lookups.first(&both, &[token("quick")], Duration::from_millis(20)), Err(Outlook::Failing));
         assert!(RUNS.load(Ordering::Relaxed) <= 1);
         drop(hanging);
-        assert_eq!(lookups.first(&both, &[token("quick")], forever), Some(token("late")));
-        assert_eq!(lookups.first(&both, &[token("quick"), token("late")], forever), None);
+        assert_eq!(lookups.first(&both, &[token("quick")], forever), Ok(token("late")));
+        assert_eq!(lookups.first(&both, &[token("quick"), token("late")], forever), Err(Outlook::Lagging));
     }
 }

@@ -19,6 +19,7 @@ use nydus_host::{input, text};
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
+use crate::auth::lookups::{Answer, Outlook};
 use crate::kubernetes::secrets;
 use config::{Configuration, Provider, Variable};
 
@@ -129,7 +130,9 @@ impl Providers {
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
     pub fn find(&self, image: &str) -> Option<ResolvedCredential> {
-        let accounts = |provider: Provider| self.cached(&provider, image).unwrap_or_else(|| self.ask(&provider, image));
+        let accounts = |provider: Provider| {
+            self.cached(&provider, image).or_else(|| self.ask(&provider, image)).unwrap_or_default()
+        };
         credentials(self.matching(image).into_iter().flat_map(accounts), image).into_iter().next()
     }
 
@@ -146,8 +149,14 @@ impl Providers {
     }
 
     /// Runs a provider although its last response is cached: a password may end before that does.
-    pub(super) fn renew(&self, provider: &Provider, image: &str) -> Vec<ResolvedCredential> {
-        credentials(self.ask(provider, image), image)
+    pub(super) fn renew(&self, provider: &Provider, image: &str) -> Answer {
+        match self.ask(provider, image) {
+            Some(accounts) => Answer::issued(credentials(accounts, image)),
+            None => {
+                let cached = self.cached(provider, image).unwrap_or_default();
+                Answer { found: credentials(cached, image), outlook: Outlook::Failing }
+            }
+        }
     }
 
     fn cached(&self, provider: &Provider, image: &str) -> Option<Accounts> {
@@ -157,13 +166,13 @@ impl Providers {
         [image, registry_of(image), ""].into_iter().find_map(entry).map(|entry| entry.accounts.clone())
     }
 
-    /// Runs a provider, and caches its response. If it fails, the cached one is returned.
-    fn ask(&self, provider: &Provider, image: &str) -> Accounts {
+    /// Runs a provider, and caches its response. A failure is logged.
+    fn ask(&self, provider: &Provider, image: &str) -> Option<Accounts> {
         let response = match run(provider, &self.programs.join(&provider.name), image) {
             Ok(response) => response,
             Err(why) => {
                 tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
-                return self.cached(provider, image).unwrap_or_default();
+                return None;
             }
         };
         let accounts = response.auth.unwrap_or_default();
@@ -181,7 +190,7 @@ impl Providers {
             "Image" => image,
             "Registry" => registry_of(image),
             "Global" => "",
-            _ => return accounts,
+            _ => return Some(accounts),
         };
         if !accounts.is_empty()
             && !ttl.is_zero()
@@ -190,7 +199,7 @@ impl Providers {
             let cache = CacheEntry { accounts: accounts.clone(), expires };
             lock(&self.cache).insert((provider.name.clone(), key.to_owned()), cache);
         }
-        accounts
+        Some(accounts)
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A *fresh* one, from a provider or Docker's configuration, comes before the *stored* ones of pulls and Secrets, of which any number may have
 //! expired. But a provider may issue ever new passwords for an account without access, so the two kinds take turns while rejections go on.
+//!
+//! If neither kind has one, a helper or provider that fails or lags is asked again for a while ([`Backoff`]).
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +11,7 @@ use nydus_registry::registry::Reference;
 
 use super::credentials::ResolvedCredential;
 use super::keychain::Keychain;
+use super::lookups::Outlook;
 use super::providers::RUN_TIMEOUT;
 use crate::labels::PullSecret;
 
@@ -17,6 +20,12 @@ const HEAD_START: Duration = Duration::from_secs(5);
 /// A credential that is rejected this soon has probably never worked.
 const AT_ONCE: Duration = Duration::from_secs(5);
 const MAX_REJECTED: usize = 256;
+/// How long a program may repeat a rejected credential. It is short, because a helper may only store a password that was revoked.
+const LAG: Duration = Duration::from_secs(10);
+/// After a search has given up, the next ones do not wait, until rejections have paused for this long.
+const GIVEN_UP: Duration = Duration::from_secs(30);
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+const MAX_PAUSE: Duration = Duration::from_secs(4);
 
 /// What one reader of a repository has tried.
 #[derive(Debug, Clone, Default)]
@@ -25,6 +34,10 @@ pub(crate) struct Search {
     rejected: Vec<ResolvedCredential>,
     /// When the last choice was made, if that was a fresh credential.
     chose_fresh: Option<Instant>,
+    /// When it last found nothing, and why.
+    gave_up: Option<(Instant, Outlook)>,
+    /// For how long the last step is worth repeating.
+    patience: Duration,
 }
 
 impl Search {
@@ -37,6 +50,7 @@ impl Search {
         pulls: Vec<PullSecret>,
         rejected: Option<ResolvedCredential>,
     ) -> Option<ResolvedCredential> {
+        self.patience = Duration::ZERO;
         self.rejected.extend(rejected.filter(|rejected| !self.rejected.contains(rejected)));
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
         let candidates = keychain.candidates(image, pulls, &self.rejected);
@@ -48,11 +62,73 @@ impl Search {
             None => RUN_TIMEOUT,
         };
         let fresh = keychain.fresh(image, &self.rejected, timeout);
-        self.chose_fresh = fresh.is_some().then(Instant::now);
-        let found = fresh.or(stored);
-        if found.is_none() {
-            self.rejected.clear();
+        self.chose_fresh = fresh.is_ok().then(Instant::now);
+        fresh.or_else(|outlook| stored.ok_or(outlook)).inspect_err(|outlook| self.give_up(*outlook)).ok()
+    }
+
+    fn give_up(&mut self, outlook: Outlook) {
+        self.rejected.clear();
+        let earlier = self.gave_up.replace((Instant::now(), outlook));
+        self.patience = match outlook {
+            _ if earlier.is_some_and(|(when, _)| when.elapsed() < GIVEN_UP) => Duration::ZERO,
+            Outlook::Settled => Duration::ZERO,
+            Outlook::Lagging => LAG,
+            Outlook::Failing => RUN_TIMEOUT,
+        };
+    }
+
+    /// Returns what to log after [`Self::next`] has found nothing.
+    pub(crate) fn failure(&self) -> String {
+        let advice = match self.gave_up.map(|(_, outlook)| outlook).unwrap_or_default() {
+            Outlook::Settled => "log in again as root, or pull the image again",
+            Outlook::Lagging => {
+                "the credential provider or helper repeats it, so check that its account may read the image"
+            }
+            Outlook::Failing => "a credential provider or helper fails or hangs, so run it as root to see why",
+        };
+        format!("registry rejected the pull credential, and no other was found: {advice}")
+    }
+}
+
+/// Paces the repetitions of one step, each on a copy of the same [`Search`].
+pub(crate) struct Backoff {
+    began: Instant,
+    pause: Duration,
+    /// The longest so far: a program may lag after it has failed.
+    patience: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn new() -> Self {
+        Self { began: Instant::now(), pause: MIN_PAUSE, patience: Duration::ZERO }
+    }
+
+    /// Returns whether to repeat the step that `search` has just taken, after a pause if so.
+    pub(crate) async fn repeats(&mut self, search: &Search) -> bool {
+        self.patience = self.patience.max(search.patience);
+        let left = self.patience.saturating_sub(self.began.elapsed());
+        if left.is_zero() || search.patience.is_zero() {
+            return false;
         }
-        found
+        tokio::time::sleep(self.pause.min(left)).await;
+        self.pause = MAX_PAUSE.min(self.pause * 2);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_programs_are_waited_for_and_only_once() {
+        for (outlook, is_program) in [(Outlook::Settled, false), (Outlook::Lagging, true), (Outlook::Failing, true)] {
+            let mut search = Search::default();
+            search.give_up(outlook);
+            assert_eq!(Backoff::new().repeats(&search).await, is_program);
+            assert_eq!(search.failure().contains("provider"), is_program);
+            search.give_up(outlook);
+            assert!(!Backoff::new().repeats(&search).await);
+        }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
 use crate::auth::credentials::ResolvedCredential;
-use crate::auth::search::Search;
+use crate::auth::search::{Backoff, Search};
 use crate::daemons::template;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
@@ -29,8 +29,14 @@ impl Daemons {
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
     /// there is one; `None` if there is no such image.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
-        let asked = (name.clone(), mountpoint.clone());
-        let renewal = self.inner.blocking(move |inner| inner.find_renewal(&asked.0, &asked.1)).await?;
+        let mut backoff = Backoff::new();
+        let renewal = loop {
+            let asked = (name.clone(), mountpoint.clone());
+            match self.inner.blocking(move |inner| inner.find_renewal(&asked.0, &asked.1)).await? {
+                Some(renewal) if backoff.repeats(&renewal.search).await => {}
+                renewal => break renewal,
+            }
+        };
         // Not reached if nydusd has stopped waiting. Its next request would otherwise reject a credential that it has never had.
         self.inner.blocking(move |inner| inner.backend(&name, &mountpoint, renewal)).await
     }
@@ -58,7 +64,6 @@ impl Inner {
         let Some((Instance { id: image, .. }, _)) = self.image_at(name, mountpoint)? else { return Ok(None) };
         let mut template = self.mounted_template(name, image)?;
         if let Some(Renewal { reference, search, found }) = renewal {
-            lock(&self.rejected_credentials).insert(image, search);
             match found {
                 Some(found) => {
                     template::set_credential(&mut template, &found);
@@ -68,14 +73,9 @@ impl Inner {
                     }
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
-                None => {
-                    tracing::warn!(
-                        image, %reference,
-                        "registry rejected the pull credential, and no other was found: log in again as root, or pull \
-                         the image again"
-                    );
-                }
+                None => tracing::warn!(image, %reference, "{}", search.failure()),
             }
+            lock(&self.rejected_credentials).insert(image, search);
         }
         // nydusd asks only for pull credentials, so the key of a store is not handed out.
         let table = template.backend_table().filter(|_| !template.has_store()).cloned().unwrap_or_else(|| json!({}));

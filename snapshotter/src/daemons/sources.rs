@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError, bootstrap};
 use crate::auth::credentials::ResolvedCredential;
-use crate::auth::search::Search;
+use crate::auth::search::{Backoff, Search};
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
@@ -34,6 +34,16 @@ pub(super) struct TriedCredentials(Mutex<HashMap<(u64, String), Tried>>);
 
 /// With the credential that nydusd has now.
 type Tried = (Search, Option<ResolvedCredential>);
+
+/// A step of the search for a repository's credential, which its reader does not know yet.
+struct Choice {
+    image: u64,
+    reference: Reference,
+    search: Search,
+    current: Option<ResolvedCredential>,
+    /// The current one was rejected, and has no successor.
+    has_failed: bool,
+}
 
 impl TriedCredentials {
     pub(super) fn forget(&self, image: u64) {
@@ -116,9 +126,15 @@ impl Daemons {
         let lookup = move |inner: &Inner| {
             let Some((_, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
             let remote = inner.remote(&record, &repository)?;
-            remote.map(|remote| inner.next_credential(record.id, remote, refused)).transpose()
+            remote.map(|remote| inner.choose_credential(record.id, remote, refused)).transpose()
         };
-        self.inner.blocking(lookup).await
+        let mut backoff = Backoff::new();
+        loop {
+            let Some(choice) = self.inner.blocking(lookup.clone()).await? else { return Ok(None) };
+            if !choice.has_failed || !backoff.repeats(&choice.search).await {
+                return self.inner.blocking(|inner| Ok(Some(inner.hand_out(choice)))).await;
+            }
+        }
     }
 }
 
@@ -237,8 +253,13 @@ impl Inner {
 
     /// Picks a credential for the repository, first that of its last pull.
     pub(super) fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
+        Ok(self.hand_out(self.choose_credential(image, remote, refused)?))
+    }
+
+    /// Changes nothing.
+    fn choose_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Choice> {
         let RemoteSource { reference, secret, .. } = remote;
-        let mut template = self.template_for(&reference);
+        let template = self.template_for(&reference);
         let mut pulls: Vec<_> = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
         let key = (image, name_of(&reference));
         let tried = self.tried_credentials.lock().get(&key).filter(|_| refused).cloned();
@@ -248,20 +269,25 @@ impl Inner {
         pulls.extend(template::credential(&template).map(PullSecret::from));
         let found =
             pulled.as_ref().map(Into::into).or_else(|| search.next(keychain, &reference, pulls, current.clone()));
-        if refused && found.is_none() {
-            tracing::warn!(
-                image,
-                repository = key.1,
-                "registry rejected the pull credential, and no other was found: log in again as root, or pull the \
-                 image again"
-            );
+        if !refused && found.is_none() {
+            // Nothing was waited for, so the first rejection still may be.
+            search = Search::default();
         }
-        let current = found.or(current);
+        Ok(Choice { image, reference, search, has_failed: refused && found.is_none(), current: found.or(current) })
+    }
+
+    /// Records a choice, and returns its backend section.
+    fn hand_out(&self, Choice { image, reference, search, current, has_failed }: Choice) -> Value {
+        let key = (image, name_of(&reference));
+        if has_failed {
+            tracing::warn!(image, repository = key.1, "{}", search.failure());
+        }
+        let mut template = self.template_for(&reference);
         if let Some(current) = &current {
             template::set_credential(&mut template, current);
         }
         self.tried_credentials.lock().insert(key, (search, current));
-        Ok(json!({"type": "registry", "config": template.backend_table()}))
+        json!({"type": "registry", "config": template.backend_table()})
     }
 
     pub(super) async fn blocking<T: Send + 'static>(

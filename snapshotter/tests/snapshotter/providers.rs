@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::time::Duration;
 
 use nydus_test_support::wait;
@@ -32,6 +32,8 @@ impl Node {
             "[remote.auth]\nenable_kubelet_credential_providers = true\ncredential_provider_config = {config:?}\n\
              credential_provider_bin_dir = \"/bin\"\n"
         ));
+        let path = format!("{}:/usr/bin:/bin", fixture.dir.path().display());
+        fixture.environment.push(("PATH".to_owned(), path));
         // Before the providers' configuration exists, as at the boot of a cloud's node.
         fixture.start().await;
         provide(&fixture, &registry, &format!("echo {}", password(1)));
@@ -107,6 +109,37 @@ async fn provider_without_access_leaves_pull_secret_its_turn() {
     node.rotate("echo wrong-$$");
     node.read_all().await;
     assert!(node.renewals() >= 2);
+}
+
+/// Returns a script that fails, then prints the first password twice, and then the second.
+fn recovering(failure: &str) -> String {
+    let [old, new] = [1, 2].map(password);
+    format!("echo >>runs; case $(wc -l <runs) in (1) {failure};; (2|3) echo {old};; (*) echo {new};; esac")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn provider_that_fails_or_lags_is_asked_again() {
+    let Some(node) = Node::start().await else { return };
+    node.rotate(&recovering("kill $$"));
+    node.read_all().await;
+    assert!(!node.fixture.log().contains("no other was found"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn helper_that_fails_or_lags_is_asked_again() {
+    let Some(node) = Node::start().await else { return };
+    let dir = node.fixture.dir.path();
+    let helper = dir.join("docker-credential-cloud");
+    let response = json!({"Username": "puller", "Secret": "%s"});
+    let script = format!("#!/bin/sh\ncd {dir:?}; new=$({}) && printf '{response}' $new", recovering("exit 1"));
+    fs::write(&helper, script).expect("written");
+    fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).expect("set");
+    fs::create_dir_all(dir.join("docker")).expect("made");
+    fs::write(dir.join("docker/config.json"), r#"{"credsStore": "cloud"}"#).expect("written");
+    fs::remove_file(dir.join("providers.json")).expect("removed");
+    node.registry.rotate(2);
+    node.read_all().await;
+    assert!(!node.fixture.log().contains("no other was found"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
