@@ -71,7 +71,7 @@ pub(super) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str
     labels.get(labels::COMPLETE_AFTER).map(|value| parse_complete_after(value))
 }
 
-pub(super) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
+pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
     let value = value.trim();
     if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) }
 }

@@ -17,8 +17,8 @@ const MAX_DOCUMENTS: usize = 256;
 /// The limit of layers of all its platforms together.
 const MAX_LAYERS: usize = 16_384;
 /// The label of an image that overrides `complete_after`.
-const COMPLETE_AFTER: &str = "shoal.complete-after";
-/// Bytes of its value.
+pub(super) const COMPLETE_AFTER: &str = "shoal.complete-after";
+/// The characters of its value that are kept. No valid one has more.
 const MAX_LABEL: usize = 64;
 
 /// Parsed apart from the layers, which a malformed label must not hide.
@@ -61,7 +61,7 @@ pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec
         let Configuration { rootfs } = parse(&config.digest, bytes.as_deref());
         let Labelled { config } = parse(&config.digest, bytes.as_deref());
         let complete_after =
-            config["Labels"][COMPLETE_AFTER].as_str().filter(|text| text.len() <= MAX_LABEL).map(Arc::from);
+            config["Labels"][COMPLETE_AFTER].as_str().map(|text| Arc::from(format!("{text:.MAX_LABEL$}")));
         let mut parent = None;
         for (layer, chain_id) in layers.into_iter().zip(chain(rootfs.diff_ids)).take(MAX_LAYERS - found.len()) {
             let mut annotations = layer.annotations;

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use super::descriptions::COMPLETE_AFTER;
 use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, name_of, was_pulled};
 use crate::containerd::Containerd;
+use crate::daemons::template::parse_complete_after;
 use crate::meta::{LayerBlob, Sharers};
 
 impl Repositories {
@@ -27,6 +29,14 @@ impl Repositories {
                     for snapshot in by_chain.get(&*layer.chain_id).into_iter().flatten() {
                         if top == Some(position) {
                             let label = layer.complete_after.as_deref().map(str::to_owned);
+                            let is_known = snapshot
+                                .sharers
+                                .iter()
+                                .chain(found.get(&snapshot.id))
+                                .any(|known| known.complete_after.contains(&label));
+                            if !is_known {
+                                warn_of_invalid_label(image, layer);
+                            }
                             found.entry(snapshot.id).or_default().complete_after.insert(label);
                         }
                         let shared = &layers[..=position];
@@ -67,6 +77,12 @@ impl Repositories {
             self.blocking(move |meta| meta.set_sharers(&changed)).await?;
         }
         Ok(())
+    }
+}
+
+fn warn_of_invalid_label(image: &ScannedImage, layer: &Description) {
+    if let Some(Err(value)) = layer.complete_after.as_deref().map(parse_complete_after) {
+        tracing::warn!(image = %image.name, label = COMPLETE_AFTER, value, "label ignored: give seconds, or `never`");
     }
 }
 
