@@ -62,10 +62,14 @@ pub fn private(daemons: Daemons) -> Router {
         .with_state(daemons)
 }
 
-/// Serves the routes of [`private`], and the images: `nydusctl` needs them also where the system API is disabled.
+/// Serves the routes of [`private`], the daemons and the images: `nydusctl` and `doctor` need them also where the system API is disabled.
 pub(crate) fn own(sources: Sources) -> Router {
     let private = private(sources.daemons.clone());
-    Router::new().route("/api/v1/images", get(show_images)).with_state(sources).merge(private)
+    Router::new()
+        .route("/api/v1/daemons", get(show_daemons))
+        .route("/api/v1/images", get(show_images))
+        .with_state(sources)
+        .merge(private)
 }
 
 async fn show_images(State(sources): State<Sources>) -> Response {

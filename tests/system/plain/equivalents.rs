@@ -7,6 +7,7 @@ use nydus_tests::process::nydusify;
 
 use super::index::{KEY, PROVED, await_claims, pull_lazily};
 use super::*;
+use crate::runtime::doctor::doctor;
 
 const STREAMED: &str = "reading an equivalent layer";
 const COMPLETE: &str = "image complete";
@@ -99,9 +100,12 @@ async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
     pull_lazily(&node, &image, &old[2]).await?;
     old.iter().try_for_each(|layer| delete(&site, "old", layer))?;
 
-    let image = site.push("new", &new).await?;
+    let image = push_labelled(&site, "new", &new, "5m").await?;
     pull_lazily(&node, &image, &new[1]).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(3, MIB).bytes());
+    let report = doctor(&node, Some(&image))?;
+    ensure!(report.contains("loads lazily (by layers that are lazy on this node already)"), "{report}");
+    await_log(&node, "label ignored", 1)?;
     Ok(())
 }
 

@@ -140,6 +140,12 @@ impl Client {
         Ok(list.info.into_iter().map(|info| (info.name, info.parent)).collect())
     }
 
+    pub(crate) async fn snapshot(&self, snapshotter: &str, key: &str) -> Result<Option<snapshots::Info>> {
+        let request = snapshots::StatSnapshotRequest { snapshotter: snapshotter.to_owned(), key: key.to_owned() };
+        let response = self.own::<snapshots::StatSnapshotResponse>("snapshots.v1.Snapshots/Stat", request).await;
+        Ok(found(response)?.and_then(|response| response.info))
+    }
+
     /// Removes the mark by which clients such as `ctr` exempt a snapshot from the collection of garbage.
     pub(crate) async fn unroot(&self, snapshotter: &str) -> Result<()> {
         const ROOT: &str = "containerd.io/gc.root";

@@ -12,7 +12,7 @@ use nydus_snapshotter::auth::keychain::Keychain;
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;
-use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, TOC_DIGEST};
+use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
 use nydus_snapshotter::layout::Layout;
 use nydus_snapshotter::snapshots::plain::{self, NotLazy};
 use nydusd::config::Template;
@@ -20,6 +20,8 @@ use nydusd::config::Template;
 use super::{Findings, services};
 use crate::Node;
 use crate::containerd::Containerd;
+use crate::images::SNAPSHOT_REF;
+use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -77,7 +79,7 @@ pub(super) async fn check(
         }
     };
 
-    let format = format(found, &image, &selected, (!is_private).then_some(&route), settings).await?;
+    let format = format(found, &image, &selected, (!is_private).then_some(&route), node, settings).await?;
     // A Nydus image without files has only its bootstrap, which containerd downloads.
     let blob = selected.manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
     if let Some(blob) = blob.filter(|_| !is_private) {
@@ -107,6 +109,7 @@ async fn format(
     image: &Reference,
     selected: &Selected,
     route: Option<&Route>,
+    node: &Node,
     settings: &Settings,
 ) -> Option<&'static str> {
     let Selected { manifest, digest, hides_nydus } = selected;
@@ -129,6 +132,15 @@ async fn format(
             Err(reason) => ("does not load lazily, and is downloaded whole", reason),
         },
     };
+    match has_lazy_layers(node, manifest).await {
+        Ok(true) => {
+            found.note(format!("without them it would not: {reason}"));
+            return Some("by layers that are lazy on this node already");
+        }
+        Ok(false) => {}
+        // containerd and the snapshotter have their own findings.
+        Err(error) => found.note(format!("its layers on this node were not checked: {}", text::report(&*error))),
+    }
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
     let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
     let text = reason.to_string();
@@ -157,6 +169,24 @@ async fn format(
     };
     found.problem(format!("{image} {verdict}: {why}"), fix);
     None
+}
+
+/// Whether the node has the image on layers that were not downloaded. containerd reuses those of any image with the same files.
+async fn has_lazy_layers(node: &Node, manifest: &Manifest) -> Result<bool> {
+    let Some(config) = &manifest.config else { return Ok(false) };
+    for client in Containerd::find(node).await?.client().impatient().namespaces().await? {
+        let mut labels = client.blobs().await?.remove(&config.digest).unwrap_or_default();
+        let mut key = labels.remove(&format!("{SNAPSHOT_REF}{NYDUS}")).unwrap_or_default();
+        while !key.is_empty()
+            && let Some(layer) = client.snapshot(NYDUS, &key).await?
+        {
+            if layer.labels.contains_key(STARGZ_LAYER) {
+                return Ok(true);
+            }
+            key = layer.parent;
+        }
+    }
+    Ok(false)
 }
 
 fn status(error: &anyhow::Error) -> Option<u16> {

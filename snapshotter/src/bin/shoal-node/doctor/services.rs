@@ -10,6 +10,7 @@ use nydus_host::text;
 use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
 use nydus_snapshotter::config::{Config, find_program};
+use nydus_snapshotter::layout::Layout;
 use nydusd::api::failures::Failure;
 use nydusd::config::Template;
 use serde::Deserialize;
@@ -23,7 +24,7 @@ const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
 
 const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the image with a valid secret in a pod that has \
-    `imagePullPolicy: Always`, or set snapshotter.watchSecrets";
+    `imagePullPolicy: Always`, or set snapshotter.watchSecrets; with a credential provider, read the snapshotter's log";
 
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
     let answer = Client::at(&config.address).impatient().ping_snapshotter().await.context("it does not answer");
@@ -54,10 +55,11 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     let runs = program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
+    // An earlier release lists its daemons only on the system API, which is optional.
+    let own_socket = Layout::new(&config.root).own_socket();
+    let socket = config.system.as_ref().map_or(&own_socket, |(socket, _)| socket);
     // A snapshotter that is down has its own finding.
-    if let Some((socket, _)) = &config.system
-        && let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await
-    {
+    if let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await {
         let daemons: Vec<Daemon> = found.check(text::from_json(list).map_err(Into::into), "restart the snapshotter")?;
         for daemon in daemons.iter().filter(|daemon| daemon.reference > 0) {
             let answer = http::get_unix(&daemon.api_socket, "/api/v1/daemon").await;
@@ -78,6 +80,8 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
             }
         }
         found.note(format!("{} images mounted", daemons.iter().map(|daemon| daemon.reference).sum::<usize>()));
+    } else {
+        found.note("failed reads were not checked, because the snapshotter did not list its daemons");
     }
     let load = || {
         let template = Template::load(&config.template)?;
