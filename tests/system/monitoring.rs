@@ -16,6 +16,8 @@ use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
+use crate::runtime::doctor::doctor;
+
 fn chart_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes").join(name)
 }
@@ -64,7 +66,7 @@ impl Site {
         Ok(Self { nodes, registry, scratch })
     }
 
-    /// Runs the image on both nodes. Then the registry loses its last layer, and a read fails.
+    /// Both nodes pull the image. Then the registry loses its last layer, so the image starts, but a read fails.
     async fn work(&self) -> Result<()> {
         let (host, name) = (&self.registry.host, format!("{}/app:1", self.registry.host));
         let shell = |node: &Node, script: &str| {
@@ -74,9 +76,12 @@ impl Site {
         };
         let manifest: Value = serde_json::from_slice(&image::client(host)?.manifest("app", "1").await?.bytes)?;
         let cold = manifest["layers"].as_array().and_then(|all| all.iter().rev().nth(1)?["digest"].as_str());
-        Answer::to("DELETE", &format!("http://{host}/v2/app/blobs/{}", cold.context("no layer")?), &[])?;
+        // A pull may notice a missing blob, and fail.
         for (node, _) in &self.nodes {
             node.cri().await?.pull(&name).await?;
+        }
+        Answer::to("DELETE", &format!("http://{host}/v2/app/blobs/{}", cold.context("no layer")?), &[])?;
+        for (node, _) in &self.nodes {
             shell(node, "true")?;
         }
         let failed = shell(&self.nodes[0].0, "/bin/busybox md5sum /noise/cold-0");
@@ -136,6 +141,8 @@ fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
     };
     let own = top(failing)?;
     ensure!(own.contains("FAILED READS") && !own.contains("Healthy"), "{own}");
+    let report = doctor(failing, None)?;
+    ensure!(report.contains("I/O errors, the last") && report.contains("repository app"), "{report}");
     let page = nydus_test_support::wait::until("the problem on another node's page", || {
         get(&other.mirror.metrics_listen, "/status.json").ok().filter(|page| page.contains("I/O errors (missing)"))
     })?;

@@ -163,6 +163,7 @@ async fn activated_socket_is_used_and_kept() {
     command.arg("--listen").arg(&socket).arg(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
     command.arg("--root").arg(fixture.root()).arg("--address").arg(&socket).arg("--nydusd").arg(Path::new("/bin/true"));
     command.arg("--nydusd-config").arg(fixture.dir.path().join("template.json")).arg("--log-to-stdout");
+    command.arg("--config").arg(fixture.config());
     let mut child =
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log).spawn().expect("run");
     // The socket file exists shortly before it accepts connections.

@@ -70,18 +70,24 @@ impl Fixture {
         let client = connect(&dir.path().join("s.sock"));
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let environment = Vec::new();
-        Self { dir, client, child: None, nydusd: nydusd.to_path_buf(), flags, environment }
+        let mut fixture = Self { dir, client, child: None, nydusd: nydusd.to_path_buf(), flags, environment };
+        fixture.configure("");
+        fixture
     }
 
     pub(crate) fn root(&self) -> PathBuf {
         self.dir.path().join("r")
     }
 
-    /// Adds a configuration file with these tables. Call it at most once.
+    pub(crate) fn config(&self) -> PathBuf {
+        self.dir.path().join("config.toml")
+    }
+
+    /// Replaces the configuration with these tables. It keeps the snapshotter away from a mirror of the machine.
     pub(crate) fn configure(&mut self, tables: &str) {
-        let path = self.dir.path().join("config.toml");
-        std::fs::write(&path, format!("version = 1\n{tables}\n")).expect("written");
-        self.flags.extend(["--config".to_owned(), path.display().to_string()]);
+        let mirror = self.dir.path().join("mirror");
+        std::fs::write(self.config(), format!("version = 1\n{tables}\n[mirror]\ndata_dir = {mirror:?}\n"))
+            .expect("written");
     }
 
     /// Sets the nydusd for the next start.
@@ -97,7 +103,7 @@ impl Fixture {
         let mut command = Command::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
         command.arg("--root").arg(self.root()).arg("--address").arg(self.dir.path().join("s.sock"));
         command.arg("--nydusd-config").arg(self.dir.path().join("template.json")).arg("--nydusd").arg(&self.nydusd);
-        command.args(["--log-to-stdout", "--log-level", "debug"]).args(&self.flags);
+        command.args(["--log-to-stdout", "--log-level", "debug"]).arg("--config").arg(self.config()).args(&self.flags);
         // Isolates the test from the user's own credentials.
         command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
