@@ -220,6 +220,12 @@ impl Directory {
         cx.emit(Command::Count(Incident::Lease));
     }
 
+    pub(crate) fn end_lease(&mut self, scope: Scope, mask: Mask) {
+        if let Some(group) = self.entry(scope.object).groups.get_mut(&scope.group) {
+            group.end_lease(&scope.peer, mask);
+        }
+    }
+
     pub(crate) fn is_leased(&self, at: Place, now: Time) -> bool {
         self.group(at.object, at.group()).is_some_and(|group| group.leased(now).has(at.piece))
     }

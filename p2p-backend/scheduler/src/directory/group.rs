@@ -85,6 +85,12 @@ impl HolderDirectory {
         self.leases.retain(|lease| lease.to != *peer);
     }
 
+    pub(super) fn end_lease(&mut self, peer: &Peer, mask: Mask) {
+        for lease in self.leases.iter_mut().filter(|lease| lease.to == *peer) {
+            lease.mask = lease.mask.without(mask);
+        }
+    }
+
     pub(super) fn lease(&mut self, cx: &Context, to: Peer, mask: Mask, until: Time) {
         self.expect(to, mask, cx.now);
         let limit = cx.now + cx.adaptive_timeout(Rule::Lease.limit(MAX_LEASE));

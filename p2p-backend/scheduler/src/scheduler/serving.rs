@@ -145,7 +145,11 @@ impl Scheduler {
     }
 
     fn answer_as_home(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
-        let Some(&IncomingRequest { scope, urgency, below, .. }) = self.uploads.get(id) else { return };
+        let Some(&IncomingRequest { scope, urgency, below, can_read, .. }) = self.uploads.get(id) else { return };
+        if !can_read {
+            // Refused before it acknowledged its lease, the peer would wait for itself.
+            self.directory.end_lease(scope, missing);
+        }
         let cached = mask.without(missing);
         let mut mask = mask.without(match scope.mode {
             RequestMode::Home => self.refer(id, scope, below, cached, missing),

@@ -182,7 +182,12 @@ impl Scheduler {
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
             return if now < deadline { Some(Plan::Wait(deadline)) } else { self.plan_read(at, Vec::new()) };
         }
-        match if passes_lease { HomeLookup::ThisNode } else { self.find_home(at)? } {
+        let home = if passes_lease { HomeLookup::ThisNode } else { self.find_home(at)? };
+        let has_no_home = home == HomeLookup::ThisNode || self.downloads.get(at)?.attempts.home_refusals > 0;
+        if has_no_home && !has_lease && self.are_readers_refused(at) && self.holder_available_at(at).is_none() {
+            return self.plan_refused(at);
+        }
+        match home {
             HomeLookup::Peer(home) => self.plan_home_request(at, home),
             HomeLookup::NotBefore(until) => Some(Plan::Wait(until)),
             HomeLookup::ThisNode if accepts != Accepts::AnyPeer => self.plan_read(at, Vec::new()),
@@ -197,6 +202,24 @@ impl Scheduler {
                 }
             }),
         }
+    }
+
+    /// Whether a piece has local readers, and the registry's last word to each was a refusal.
+    fn are_readers_refused(&self, at: Place) -> bool {
+        let is_revoked = |access| {
+            self.credential_for(at).is_none()
+                && !self.auth.is_fresh(access, self.cx.now)
+                && !self.checks.contains(access)
+        };
+        self.downloads.is(at, Download::has_readers) && self.accesses(at).all(is_revoked)
+    }
+
+    /// Only a replica or another credential can help. Without them the readers fail at once: they may have other sources.
+    fn plan_refused(&mut self, at: Place) -> Option<Plan> {
+        let plan = self.plan_takeover(at)?;
+        let may_be_read =
+            self.credential_for(at).is_some() || self.has_credential(at) || self.directory.is_leased(at, self.cx.now);
+        Some(if matches!(plan, Plan::Wait(_)) && !may_be_read { Plan::Fail(Failure::Refused) } else { plan })
     }
 
     /// Returns how long a download may be without progress.

@@ -13,6 +13,7 @@ use crate::{Member, View, Zone, protocol};
 
 mod access;
 mod cluster;
+mod deleted;
 mod hostile;
 mod sizes;
 mod slow_peers;
