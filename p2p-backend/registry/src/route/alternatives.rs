@@ -28,6 +28,8 @@ use crate::config::Config;
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between lookups.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
+/// The same for a blob with an equivalent, which is read only once the failure is known.
+const EQUIVALENT_LOOKUP_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Lists the current alternatives.
 pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternative>, String>> + Send + Sync>;
@@ -50,6 +52,12 @@ pub struct Equivalent {
     pub size: u64,
     /// The IDs of those blobs.
     pub replaces: Vec<String>,
+}
+
+impl Equivalent {
+    fn stands_for(&self, blob: &BlobId) -> bool {
+        self.replaces.iter().any(|id| id == blob.as_str())
+    }
 }
 
 /// An [`Equivalent`] at one location.
@@ -166,12 +174,14 @@ impl Alternatives {
     }
 
     /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
-    async fn look_up(&self) {
+    async fn look_up(&self, blob: &BlobId) {
+        let has_equivalent = lock(&self.known).equivalents.iter().any(|(_, layer)| layer.stands_for(blob));
+        let interval = if has_equivalent { EQUIVALENT_LOOKUP_INTERVAL } else { LOOKUP_INTERVAL };
         let started = Instant::now();
         let mut last_lookup = self.last_lookup.lock().await;
         match *last_lookup {
             Some(last) if last >= started => return,
-            Some(last) => tokio::time::sleep_until(last + LOOKUP_INTERVAL).await,
+            Some(last) => tokio::time::sleep_until(last + interval).await,
             None => {}
         }
         let began = Instant::now();
@@ -224,7 +234,7 @@ impl Route {
     pub fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
         let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
         let known = lock(&alternatives.known);
-        let fitting = known.equivalents.iter().filter(|(_, layer)| layer.replaces.iter().any(|id| id == blob.as_str()));
+        let fitting = known.equivalents.iter().filter(|(_, layer)| layer.stands_for(blob));
         let sources = fitting.map(|(location, layer)| EquivalentSource {
             layer: layer.clone(),
             is_elsewhere: !matches!(&location.config, Config::Registry(other) if self.host() == Some(&other.host)),
@@ -239,7 +249,7 @@ impl Route {
     pub async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
         let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
         // The known ones are still worth trying.
-        let _late = timeout_at(deadline, alternatives.look_up()).await;
+        let _late = timeout_at(deadline, alternatives.look_up(blob)).await;
         let (mut seen, mut routes) = (vec![Place::Own], Vec::new());
         while let Some(Place::Other(other)) = alternatives.next(blob, Avoid::Nothing, &seen) {
             routes.extend(other.route(&self.0.options, deadline).await.ok().cloned());
@@ -302,7 +312,7 @@ impl Route {
                     started.push(place);
                 }
                 None if in_time && outdated && lookup.is_terminated() => {
-                    lookup.set(timeout_at(deadline, alternatives.look_up()).fuse());
+                    lookup.set(timeout_at(deadline, alternatives.look_up(blob)).fuse());
                     outdated = false;
                 }
                 _ => {}
