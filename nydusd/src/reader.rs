@@ -132,8 +132,18 @@ impl BlobReader {
         let deadline = self.fetcher.context.deadline;
         // The route has the same deadline and the better error, which names the sources.
         let grace = (deadline / 50).min(Duration::from_millis(500));
-        let timed_out = |_| Err(ReadError::Deadline { blob: self.id().clone(), plain: plain.clone(), after: deadline });
-        let result = tokio::time::timeout(deadline + grace, read).await.unwrap_or_else(timed_out);
+        let limit = deadline + grace;
+        let expired = async {
+            tokio::time::sleep(limit).await;
+            while let Some(left) = self.fetcher.recovery_progress().and_then(|last| limit.checked_sub(last.elapsed())) {
+                tokio::time::sleep(left).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = read => result,
+            () = expired => Err(ReadError::Deadline { blob: self.id().clone(), plain: plain.clone(), after: deadline }),
+        };
         result.inspect_err(|_| self.counters().failed_reads.add(1))
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::{BlobId, BlobInfo, Digest, Verified};
 use nydus_registry::route::EquivalentSource;
-use nydus_registry::{Route, Urgency};
+use nydus_registry::{Avoid, Route, Urgency};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -30,6 +31,8 @@ use crate::cache::{CachedBlob, ChunkBytes, ChunkState, ClaimResult, DemandSignal
 
 /// Stored bytes of one request.
 const REQUEST: u64 = 4 << 20;
+/// A request that fails midway is halved, down to this: the link may be too slow for its deadline.
+const MIN_REQUEST: u64 = 256 << 10;
 /// The best ratio of deflate.
 const MAX_RATIO: u64 = 1032;
 /// What a tar may have beyond the data of a blob.
@@ -57,11 +60,17 @@ pub(super) struct Recovery {
     /// By the position of their chunk.
     readers: Mutex<HashMap<usize, Vec<oneshot::Sender<Bytes>>>>,
     new_reader: Notify,
+    /// When a pass last received or decoded bytes.
+    progress: Mutex<Option<Instant>>,
     /// By place and digest; see [`USELESS_FOR`].
     useless: Mutex<HashMap<(String, BlobId), Instant>>,
 }
 
 impl Recovery {
+    fn note_progress(&self) {
+        *lock(&self.progress) = Some(Instant::now());
+    }
+
     fn is_running(&self) -> bool {
         lock(&self.ended).as_ref().is_some_and(|ended| !ended.is_cancelled())
     }
@@ -94,6 +103,11 @@ impl Recovery {
 }
 
 impl Fetcher {
+    /// Returns when a pass last advanced, which restarts the deadlines of the blob's reads.
+    pub(crate) fn recovery_progress(&self) -> Option<Instant> {
+        *lock(&self.recovery.progress)
+    }
+
     /// Runs beside a reader's fetch of `chunks`, and returns them if that takes long.
     pub(super) async fn recover_if_stalled(
         self: &Arc<Self>,
@@ -233,7 +247,7 @@ impl Pass {
             return Ok(Outcome::NoChunks);
         }
         tracing::info!(blob = %self.info.id, %layer, source = route.place(), "reading an equivalent layer in place of a lost blob");
-        let download = Download::start(route, layer, source.layer.size);
+        let download = Download::start(route, layer, source.layer.size, self.recovery.clone());
         let pass = self.clone();
         let scanned = blocking(move || {
             let mut postponed = JoinSet::new();
@@ -265,6 +279,7 @@ impl Pass {
         let mut outcome = Outcome::NoChunks;
         while !missing.is_empty() && self.fetcher.strong_count() > 0 {
             let Some(bytes) = layer.next_chunk()?.map(Bytes::from) else { return Ok(outcome) };
+            self.recovery.note_progress();
             for at in missing.remove(&largest.algorithm.digest(&bytes)).unwrap_or_default() {
                 outcome = Outcome::SomeChunks;
                 match self.store(at, &bytes) {
@@ -320,13 +335,28 @@ struct Download {
 
 impl Download {
     /// Stays one request ahead of the reader, and ends with it.
-    fn start(route: Route, layer: BlobId, size: u64) -> Self {
+    fn start(route: Route, layer: BlobId, size: u64, recovery: Arc<Recovery>) -> Self {
         let (sender, parts) = mpsc::channel(1);
         tokio::spawn(async move {
-            for start in (0..size).step_by(REQUEST as usize) {
+            let mut start = 0;
+            let mut length = REQUEST;
+            while start < size {
                 let Ok(slot) = sender.reserve().await else { return };
-                match route.read(&layer, start..size.min(start + REQUEST), Urgency::Demand).await {
-                    Ok(part) => slot.send(Ok(part)),
+                let end = size.min(start + length);
+                let has_begun = AtomicBool::new(false);
+                let note = |bytes: &[u8]| {
+                    if !bytes.is_empty() {
+                        has_begun.store(true, Ordering::Relaxed);
+                        recovery.note_progress();
+                    }
+                };
+                match route.read_with_progress(&layer, start..end, Urgency::Demand, Avoid::Nothing, &note).await {
+                    Ok(part) => {
+                        slot.send(Ok(part.bytes));
+                        start = end;
+                    }
+                    // The route has logged it.
+                    Err(_) if has_begun.load(Ordering::Relaxed) && length > MIN_REQUEST => length /= 2,
                     Err(error) => return slot.send(Err(io::Error::other(error))),
                 }
             }

@@ -112,6 +112,8 @@ struct Image {
     parked: VecDeque<Waiter>,
     /// When a fetch last succeeded. Progress restarts the deadlines.
     progress: Instant,
+    /// When a recovery that a read waits for last advanced. That restarts the deadlines of retries too.
+    recovery: Option<Instant>,
 }
 
 /// The waiting reads of one connection.
@@ -145,6 +147,7 @@ impl Waiting {
             files: HashMap::new(),
             parked: VecDeque::new(),
             progress: now,
+            recovery: None,
         });
         if local || image.has_thread_for(read.node, self.fetching) {
             image.begin(waiter, &mut self.fetching);
@@ -191,6 +194,21 @@ impl Waiting {
         all.filter(|waiter| waiter.ended.is_none())
     }
 
+    /// Restarts the deadlines of reads that wait for the recovery of a lost blob, if `progress_of` says that it has advanced.
+    pub(super) fn follow_recoveries(&mut self, progress_of: impl Fn(&Read) -> Option<Instant>, now: Instant) {
+        for image in self.images.values_mut() {
+            let known = image.recovery;
+            for waiter in image.fetching.values().filter(|waiter| now >= waiter.arrived + OVERDUE) {
+                let progress = progress_of(&waiter.read);
+                if progress > known {
+                    // The holder would take the thread for hung, even after its reader has gone.
+                    waiter.slot.park(false);
+                    image.recovery = image.recovery.max(progress);
+                }
+            }
+        }
+    }
+
     /// Checks all reads. `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not visible.
     pub(super) fn review(
         &mut self,
@@ -201,8 +219,9 @@ impl Waiting {
         let (shed, mut steps) = (self.surplus(), Vec::new());
         for image in self.images.values_mut() {
             let progress = image.progress;
+            let recovery = image.recovery;
             let mut end = |waiter: &mut Waiter| {
-                let end = waiter.end(dying.get(&waiter.read.unique).copied(), progress, now);
+                let end = waiter.end(dying.get(&waiter.read.unique).copied(), progress, recovery, now);
                 if end == Some(End::Expired) {
                     waiter.record_failure(&mut self.retries, now);
                 }
@@ -274,7 +293,13 @@ impl Waiter {
     }
 
     /// Returns the reason to fail the read now, if any. `dying` is present for a signalled reader.
-    fn end(&mut self, dying: Option<Option<bool>>, progress: Instant, now: Instant) -> Option<End> {
+    fn end(
+        &mut self,
+        dying: Option<Option<bool>>,
+        progress: Instant,
+        recovery: Option<Instant>,
+        now: Instant,
+    ) -> Option<End> {
         if let Some(dying) = dying {
             let signalled = *self.signalled.get_or_insert(now);
             if dying.unwrap_or(now >= signalled + INVISIBLE_READER_TIMEOUT) {
@@ -284,6 +309,9 @@ impl Waiter {
         let mut due = self.arrived.max(progress) + self.deadline;
         if self.first_request < self.arrived {
             due = due.min(self.first_request + self.deadline * 2);
+        }
+        if let Some(recovery) = recovery {
+            due = due.max(recovery + self.deadline);
         }
         (now >= due + GRACE).then_some(End::Expired)
     }

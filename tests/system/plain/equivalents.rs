@@ -1,5 +1,6 @@
 //! Images with the same tar in different blobs, of which the registry deletes the first.
 
+use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
 use nydus_tests::image::estargz;
@@ -19,6 +20,19 @@ fn delete(site: &Site, repository: &str, layer: &Layer) -> Result<()> {
 fn delete_blob(site: &Site, repository: &str, digest: &str) -> Result<()> {
     let url = format!("http://{}/v2/{repository}/blobs/{digest}", site.registry.host);
     run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url])).map(drop)
+}
+
+/// Deletes the second blob of `app:nydus`.
+async fn delete_converted_data(site: &Site) -> Result<()> {
+    let manifest = image::client(&site.registry.host)?.manifest("app", "nydus").await?;
+    let manifest: serde_json::Value = serde_json::from_slice(&manifest.bytes)?;
+    delete_blob(site, "app", manifest["layers"][1]["digest"].as_str().context("a data layer")?)
+}
+
+fn bypass_mirror(site: &Site, node: &Node) -> Result<()> {
+    let hosts = node.containerd.dir.join("certs.d").join(&site.link.host).join("hosts.toml");
+    std::fs::write(hosts, format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", site.link.host))?;
+    Ok(())
 }
 
 /// Starts a container, and returns the path of its file `/data`.
@@ -61,8 +75,7 @@ async fn running_container_survives_deletion_of_its_blob() -> Result<()> {
     let setup = site.setup(&[KEY]);
     let [first, node] = site.cluster([&setup, &Setup { direct: true, complete_after: 1, ..setup.clone() }])?;
     // Peers would still have the blob.
-    let hosts = node.containerd.dir.join("certs.d").join(&site.link.host).join("hosts.toml");
-    std::fs::write(hosts, format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", site.link.host))?;
+    bypass_mirror(&site, &node)?;
     let image = push_labelled(&site, "old", &old, "never").await?;
     first.cri().await?.pull(&image).await?;
     await_claims(&node, &old)?;
@@ -149,10 +162,35 @@ async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result
 
     // The mirror is the first host of the node's hosts.toml.
     node.mirror.crash()?;
-    let manifest = image::client(&site.registry.host)?.manifest("app", "nydus").await?;
-    let manifest: serde_json::Value = serde_json::from_slice(&manifest.bytes)?;
-    delete_blob(&site, "app", manifest["layers"][1]["digest"].as_str().context("a data layer")?)?;
+    delete_converted_data(&site).await?;
     ensure!(read(&node, &data)? == Content::noise(6, 3 * MIB).bytes());
+    ensure!(node.nydusd_log().matches(STREAMED).count() == 1, "{}", node.nydusd_log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "outlasts the read's deadline and the holder's patience: make test-all"]
+async fn deep_read_waits_for_slow_equivalent() -> Result<()> {
+    const SIZE: u64 = 24 * MIB;
+    const TAIL: u64 = 4096;
+    let Some(mut site) = Site::new("plain-deep")? else { return Ok(()) };
+    // Too slow for the first request of a pass, too.
+    let speed = LinkSpeed { bits_per_second: 8 * MIB, ..LinkSpeed::default() };
+    site.link = ThrottlingProxy::open(&site.registry.host, speed)?;
+    let layers = [shell()?, noise("data", 7, SIZE)?];
+    let image = site.push("app", &layers).await?;
+    let [source, target] = ["1", "nydus"].map(|tag| format!("{}/app:{tag}", site.registry.host));
+    run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--with-referrer"))?;
+    let setup = Setup { direct: true, read_deadline: Some(6), ..site.setup(&["enable_referrer_detect"]) };
+    let node = Node::start(&site.scratch.dir("n")?, &setup)?;
+    bypass_mirror(&site, &node)?;
+    pull_lazily(&node, &image, &layers[1]).await?;
+    let data = std::fs::File::open(start(&node, &image)?)?;
+    delete_converted_data(&site).await?;
+
+    let mut tail = [0; TAIL as usize];
+    tokio::task::block_in_place(|| data.read_exact_at(&mut tail, SIZE - TAIL)).with_context(|| node.nydusd_log())?;
+    ensure!(Content::noise(7, SIZE).bytes().ends_with(&tail));
     ensure!(node.nydusd_log().matches(STREAMED).count() == 1, "{}", node.nydusd_log());
     Ok(())
 }

@@ -57,6 +57,16 @@ impl Filesystem {
         instance.loaded().is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
     }
 
+    /// Returns when the recovery of a lost blob that a read needs last advanced. Never blocks.
+    pub(in crate::fuse) fn recovery_progress(&self, read: &Read) -> Option<Instant> {
+        let table = self.namespace.table();
+        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return None };
+        let loaded = instance.loaded()?;
+        // The read itself reports a failure.
+        let runs = runs(&loaded, ino, read.range()).ok()?;
+        runs.iter().filter_map(|(blob, _)| blob.fetcher.recovery_progress()).max()
+    }
+
     fn copy(
         &self,
         instance: &Instance,

@@ -47,6 +47,7 @@ impl Shared {
         while self.wait_for_reads() {
             std::thread::sleep(CHECK_INTERVAL);
             let dying = self.dying();
+            lock(&self.waiting).0.follow_recoveries(|read| self.filesystem.recovery_progress(read), Instant::now());
             let steps = lock(&self.waiting).0.review(&dying, |read| self.filesystem.is_local(read), Instant::now());
             let ends: Vec<End> = steps.into_iter().filter_map(|step| self.execute(step)).collect();
             let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());

@@ -122,3 +122,23 @@ fn surplus_read_ahead_is_shed() {
     ended.sort_unstable_by_key(|(unique, _)| *unique);
     assert_eq!(ended, [(fixture.uniques - 4, End::Shed), (fixture.uniques - 2, End::Shed)]);
 }
+
+#[test]
+fn reads_wait_while_recovery_advances_and_stay_killable() {
+    let mut fixture = Fixture::new();
+    let (failed, _) = fixture.enter(1, 1, false);
+    fixture.after(DEADLINE, None);
+    fixture.waiting.finish(&failed, false, fixture.now);
+    let retries = fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + 1));
+    let (unrelated, _) = fixture.enter(2, 1, false);
+    let mut ended = Vec::new();
+    for _ in 0..5 {
+        ended.extend(fixture.after(DEADLINE, None));
+        let now = fixture.now;
+        fixture.waiting.follow_recoveries(|read| (read.node == failed.node).then_some(now), now);
+    }
+    assert_eq!(ended, [(unrelated.unique, End::Expired)]);
+    fixture.slots.interrupt(retries[0].unique);
+    assert_eq!(fixture.after(Duration::ZERO, Some(true)), [(retries[0].unique, End::Interrupted)]);
+    assert_eq!(fixture.after(DEADLINE + GRACE, None).len(), MAX_PER_FILE);
+}
