@@ -19,7 +19,7 @@ const CONFIG: &str = "/etc/containerd/config.toml";
 const DUMP_TIMEOUT: Duration = Duration::from_secs(15);
 /// CRI's section from containerd 2.0 on, before, and in files of version 1.
 const SECTIONS: [&str; 3] = ["io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri"];
-/// A plugin that came with containerd 1.7.
+
 const TRANSFER: &str = "io.containerd.transfer.v1.local";
 
 /// How CRI reaches registries.
@@ -33,7 +33,7 @@ pub struct Cri {
     pub(super) configs: BTreeMap<String, HostConfig>,
     /// The `config_path` of the transfer service.
     pub(super) transfer_path: String,
-    /// containerd 1.6 passes over a file without `host` tables.
+    /// containerd 1.x passes over a file without `host` tables.
     pub(super) is_old: bool,
 }
 
@@ -91,7 +91,7 @@ impl Cri {
         let transfer_path = plugin(TRANSFER).and_then(|transfer| transfer.get("config_path")?.as_str());
         Ok(Self {
             transfer_path: transfer_path.unwrap_or_default().to_owned(),
-            is_old: plugin(TRANSFER).is_none(),
+            is_old: plugin(SECTIONS[0]).is_none(),
             ..found
         })
     }

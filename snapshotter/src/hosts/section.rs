@@ -38,6 +38,10 @@ pub(super) fn parse(content: &str, folder: &Path) -> Result<Vec<Section>> {
     Ok(sections)
 }
 
+pub(super) fn has_host_table(content: &str) -> bool {
+    content.parse::<DocumentMut>().is_ok_and(|file| file.contains_key("host"))
+}
+
 fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Section> {
     let flag =
         |key| get(table, key).map(|item| item.as_bool().with_context(|| format!("`{key}` must be true or false")));

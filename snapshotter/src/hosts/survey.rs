@@ -48,9 +48,12 @@ impl Survey {
         let mut survey = Self { earlier: earlier.clone(), ..Self::default() };
         survey.read_directories(first, |_| Obeyed::Yes);
         let front = Hosts { registries: std::mem::take(&mut survey.hosts.registries), ..Hosts::default() };
-        survey.read_directories(&cri.config_path, |hosts| {
-            if cri.is_old && hosts.len() == 1 { Obeyed::No } else { Obeyed::Yes }
-        });
+        survey.read_directories(
+            &cri.config_path,
+            |is_hostless| {
+                if cri.is_old && is_hostless { Obeyed::No } else { Obeyed::Yes }
+            },
+        );
         survey.read_older_settings(cri);
         // Newer releases read these by default.
         let others = if cri.config_path.is_empty() && !cri.is_old { Obeyed::Perhaps } else { Obeyed::No };
@@ -95,7 +98,8 @@ impl Survey {
         self.hosts.registries.extend(joined);
     }
 
-    fn read_directories(&mut self, directories: &str, obeyed: impl Fn(&[Host]) -> Obeyed) {
+    /// `obeyed` is told whether the file lacks a `host` table.
+    fn read_directories(&mut self, directories: &str, obeyed: impl Fn(bool) -> Obeyed) {
         for directory in directories.split(':').filter(|path| !path.is_empty()).map(Path::new) {
             if self.hosts.registries.contains_key(DEFAULT) {
                 return;
@@ -110,8 +114,8 @@ impl Survey {
                 if !folder.is_dir() || self.hosts.registries.contains_key(&name) {
                     continue;
                 }
-                let mut hosts = self.read_folder(folder, &name);
-                let obeyed = obeyed(&hosts);
+                let (mut hosts, is_hostless) = self.read_folder(folder, &name);
+                let obeyed = obeyed(is_hostless);
                 for host in &mut hosts {
                     host.is_ignored_by_cri |= obeyed == Obeyed::No && host.is_foreign_to(&name);
                 }
@@ -123,12 +127,13 @@ impl Survey {
         }
     }
 
-    fn read_folder(&mut self, folder: &Path, name: &str) -> Vec<Host> {
+    fn read_folder(&mut self, folder: &Path, name: &str) -> (Vec<Host>, bool) {
         let path = folder.join("hosts.toml");
         self.watch(&path);
         let content = self.unless_absent(&path, input::read(&path, input::MAX_CONFIG));
+        let content = String::from_utf8_lossy(&content);
         let mut hosts = Vec::new();
-        let mut sections = section::parse(&String::from_utf8_lossy(&content), folder).unwrap_or_else(|error| {
+        let mut sections = section::parse(&content, folder).unwrap_or_else(|error| {
             self.hosts.problems.push(format!(
                 "{} is invalid, so containerd passes over it: {}",
                 path.display(),
@@ -153,7 +158,7 @@ impl Survey {
                 hosts.push(host);
             }
         }
-        hosts
+        (hosts, kept == 0 && !section::has_host_table(&content))
     }
 
     fn read_older_settings(&mut self, cri: &Cri) {

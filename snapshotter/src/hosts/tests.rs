@@ -127,3 +127,17 @@ fn own_directory_comes_before_containerds_and_hides_nothing() {
         [false, true, false]
     );
 }
+
+#[test]
+fn containerd_1_obeys_server_only_beside_a_host_table() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "r.test", "server = 's'");
+    write(dir.path(), "t.test", "server = 's'\n[host]");
+    for (section, is_ignored) in [("io.containerd.grpc.v1.cri", true), ("io.containerd.cri.v1.images", false)] {
+        let dump = format!("plugins.{section:?}.registry.config_path = {:?}", dir.path());
+        let survey = take("", &Cri::of_dump(&dump).unwrap());
+        assert_eq!(survey.hosts.of("r.test")[0].is_ignored_by_cri, is_ignored);
+        assert_eq!(roots(&survey, "r.test").contains(&"itself".into()), is_ignored);
+        assert_eq!(roots(&survey, "t.test"), ["https://s/v2"]);
+    }
+}
