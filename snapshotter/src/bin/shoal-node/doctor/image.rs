@@ -62,7 +62,7 @@ pub(super) async fn check(
         Some(404) => "check the name and the tag".to_owned(),
         Some(_) => "check the registry".to_owned(),
         None => format!(
-            "check the name and the network; for a private CA or a registry without TLS, set ca_cert_files or scheme in {path}"
+            "check the name and the network; for a private CA or a registry without TLS, correct containerd's hosts.toml, or set ca_cert_files or scheme in {path}"
         ),
     };
     let selected = match fetched {
