@@ -69,6 +69,9 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         result = work => result,
-        _ = terminate.recv() => if is_pause { Ok(()) } else { bail!("stopped by SIGTERM") },
+        _ = terminate.recv() => {
+            package::stop().await;
+            if is_pause { Ok(()) } else { bail!("stopped by SIGTERM") }
+        }
     }
 }

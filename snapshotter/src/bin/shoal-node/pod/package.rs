@@ -11,6 +11,7 @@ use nydus_snapshotter::cli::Cli;
 use nydus_snapshotter::config::Settings;
 use nydusd::config::Template;
 use serde_json::Value;
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::files;
 use super::host::{self, Directories};
@@ -32,6 +33,9 @@ const INSTALLED: &str = "/etc/nydus/chart.json";
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const CACHES: Directories = Directories("nydusd-directories");
+
+/// Held while the node may be without a working snapshotter, and so could start no pod to repair that.
+static DEPLOYMENT: Mutex<()> = Mutex::const_new(());
 
 /// The text of each file.
 type Configuration = BTreeMap<String, String>;
@@ -56,6 +60,7 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     let is_current = files::is_copy(Path::new(IMAGE_TREE), &tree)?
         && files::holds(Path::new(INSTALLED), &serde_json::to_vec(&configuration)?);
     let before = host::state("before");
+    let deployment = DEPLOYMENT.blocking_lock();
     if !is_current && let Ok(installed) = fs::read(INSTALLED) {
         files::remove(&before)?;
         files::copy(&tree, &before.join("package"))?;
@@ -66,7 +71,20 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     directories.into_iter().flatten().try_for_each(|directory| CACHES.add(directory))?;
     deploy(Path::new(IMAGE_TREE), &configuration).or_else(|error| restore(&before, error))?;
     files::remove(&before)?;
+    drop(deployment);
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
+}
+
+/// Waits until an installation has succeeded or was taken back, and lets no other begin.
+pub(super) async fn stop() {
+    let last: MutexGuard<'_, ()> = match DEPLOYMENT.try_lock() {
+        Ok(last) => last,
+        Err(_) => {
+            say!("finishing the installation before this pod ends");
+            DEPLOYMENT.lock().await
+        }
+    };
+    std::mem::forget(last);
 }
 
 /// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk; and it never moves.
