@@ -272,7 +272,8 @@ fn parse_duration(key: &str, text: &str) -> Result<Duration, String> {
     // humantime rejects some of Go's fractions: `.5s`, `1.s`, and inexact ones such as `0.001h`. So it parses the units, and
     // each number scales its unit.
     let sum = || {
-        let (mut rest, mut seconds) = (text.trim().trim_start_matches('+'), None);
+        let mut rest = text.trim().trim_start_matches('+');
+        let mut seconds = None;
         if rest == "0" {
             return Some(Duration::ZERO);
         }

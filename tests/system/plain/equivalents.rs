@@ -94,7 +94,7 @@ async fn running_container_survives_deletion_of_its_blob() -> Result<()> {
     );
     ensure!(!log.contains("complete"), "the label was ignored: {log}");
 
-    // The earliest label counts. The proof passes over the forged layer, and accuses nobody.
+    // The earliest label counts. The proof passes over the forged layer, and refutes no index.
     pull_lazily(&node, &push_labelled(&site, "eager", &forged, "0").await?, &forged[1]).await?;
     await_log(&node, PROVED, 1)?;
     until(&node, || Ok(node.nydusd_log().contains(COMPLETE)))

@@ -43,7 +43,8 @@ impl PlainImages {
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;
-        let (slow, digest) = (self.route(labels, BOOTSTRAP_TIMEOUT).await?, hex(&layer.digest)?);
+        let slow = self.route(labels, BOOTSTRAP_TIMEOUT).await?;
+        let digest = hex(&layer.digest)?;
         let size = layer.size.context("its manifest lacks the size of the bootstrap")?;
         let extracted =
             tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, size, &staged.image())).await;
