@@ -1,7 +1,7 @@
 //! A host of a `hosts.toml` in front of a registry: with a path, TLS, a client certificate, a header or a fault.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -33,6 +33,7 @@ pub struct SiteHost {
     /// `SCHEME://HOST:PORT`.
     pub url: String,
     is_contacted: Arc<AtomicBool>,
+    requests: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
 
@@ -42,6 +43,7 @@ struct Server {
     registry: String,
     rules: Rules,
     tls: Option<TlsAcceptor>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl SiteHost {
@@ -49,7 +51,9 @@ impl SiteHost {
     pub async fn start(registry: &str, tls: Option<TlsAcceptor>, rules: Rules) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
-        let server = Server { url: url.clone(), registry: registry.to_owned(), rules, tls };
+        let requests = Arc::default();
+        let server =
+            Server { url: url.clone(), registry: registry.to_owned(), rules, tls, requests: Arc::clone(&requests) };
         let is_contacted = Arc::new(AtomicBool::new(false));
         let noted = is_contacted.clone();
         let task = tokio::spawn(async move {
@@ -59,7 +63,7 @@ impl SiteHost {
                 tokio::spawn(server.clone().accept(stream));
             }
         });
-        Ok(Self { url, is_contacted, task })
+        Ok(Self { url, is_contacted, requests, task })
     }
 
     /// Returns `HOST:PORT`.
@@ -70,6 +74,11 @@ impl SiteHost {
     /// Returns whether a client has connected since the last call.
     pub fn take_contact(&self) -> bool {
         self.is_contacted.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the line and the headers of each request since the last call.
+    pub fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut self.requests.lock().expect("no holder panics"))
     }
 }
 
@@ -96,6 +105,7 @@ impl Server {
         }
         let mut head = String::new();
         while stream.read_line(&mut head).await? > "\r\n".len() {}
+        self.requests.lock().expect("no holder panics").push(head.replace("\r\n", " | "));
         if let Some(answer) = self.own_answer(&head)? {
             stream.write_all(answer.as_bytes()).await?;
             stream.shutdown().await?;

@@ -83,7 +83,13 @@ async fn compare(site: &Site, seed: u64, has_mirror: bool) -> Result<bool> {
         return Ok(true);
     }
     for (host, is_allowed) in hosts.iter().zip(by_containerd) {
-        ensure!(is_allowed || !host.take_contact(), "only Shoal has contacted {}; {}", host.url, context());
+        ensure!(
+            is_allowed || !host.take_contact(),
+            "only Shoal has contacted {}, with {:#?}; {}",
+            host.url,
+            host.take_requests(),
+            context()
+        );
     }
     Ok(true)
 }
