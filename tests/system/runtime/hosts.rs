@@ -45,7 +45,8 @@ impl Site {
         authority.issue_client()?;
         let setup = Setup {
             direct: !has_mirror,
-            shares_content: true,
+            // The mirror would ask anonymously whether each pulled image is public, and so go past a host that demands a login.
+            shares_content: false,
             image_service: true,
             only_hosts: true,
             environment: vec![("DOCKER_CONFIG".into(), scratch.dir("docker")?.display().to_string())],
