@@ -13,8 +13,9 @@ use nydus_tests::registry::fixture::Fixture;
 
 use super::image;
 
-/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice.
-pub(crate) const READ_DEADLINE: u64 = 16;
+/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice, and a mirror half of that. This is
+/// the least that leaves a mirror the 5 s which it has by default, of which it needs 3.8 s to find that a connection is dead.
+pub(crate) const READ_DEADLINE: u64 = 20;
 /// The deadline plus a margin for a loaded machine.
 const READ_LIMIT: Duration = Duration::from_secs(READ_DEADLINE + 6);
 /// How soon reads must succeed after a fault.
