@@ -33,7 +33,7 @@ async fn registry_faults_recover_or_report() -> Result<()> {
     let setup = Probe::setup(&fixture);
     let mirrored = Probe::start(&fixture, "mirrored", &setup).await?;
     let mut alone = Probe::start(&fixture, "alone", &setup).await?;
-    alone.node.mirror.crash()?;
+    alone.lose_mirror().await?;
     let mut probes = [mirrored, alone];
     head_requests::mirror(&fixture, &mut probes[0]).await?;
     tokio::task::block_in_place(|| head_requests::converter(&fixture))?;

@@ -62,6 +62,16 @@ impl Probe {
         Ok(())
     }
 
+    /// Kills the mirror, and reads until nydusd has given it up, so that this is not taken for the effect of a later fault.
+    pub(crate) async fn lose_mirror(&mut self) -> Result<()> {
+        self.node.mirror.crash()?;
+        let is_given_up = async || {
+            self.recovers(0).await?;
+            anyhow::Ok(self.recent_log().contains("blob source unreachable"))
+        };
+        wait::until_async("the loss of the mirror", is_given_up).await
+    }
+
     /// Returns the number of the least recently read file.
     pub(crate) fn next(&mut self) -> usize {
         self.next = (self.next + 1) % image::FILES;
