@@ -17,6 +17,8 @@ ROOT = Path(__file__).resolve().parent.parent
 SYSTEM = ROOT / "tests/system"
 # These take longest, and so start first.
 LONGEST = ["system", "backend", "mount", "snapshotter"]
+# The simulator keeps every core busy and has a clock of its own. It runs beside the others, on the time that they leave.
+BACKGROUND = "crowds"
 # The system tests that read the manual, the chart and the lists of tests.
 DOCUMENT_TESTS = ["manual::", "promises::", "chart::"]
 
@@ -106,13 +108,13 @@ def run(program: Program, arguments: list[str]) -> Outcome:
     # containerd, ctr and the registry have small heaps, and would collect them all the time.
     defaults["GOGC"] = "400"
     environment = {**defaults, **os.environ, "CARGO_MANIFEST_DIR": str(program.package)}
+    priority = ["chrt", "--idle", "0"] if program.name == BACKGROUND else []
+    command = [*priority, str(program.path), *arguments]
     start = time.monotonic()
     # A file, which can be followed, and which a daemon that outlives its test cannot keep from ending.
     with tempfile.NamedTemporaryFile("w+", prefix=f"shoal-{program.name}-", suffix=".log", errors="replace") as log:
         print(f"tests: {program.name} is running, with its output in {log.name}\n", end="", flush=True)
-        status = subprocess.call(
-            [program.path, *arguments], cwd=program.package, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-        )
+        status = subprocess.call(command, cwd=program.package, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         log.seek(0)
         return Outcome(program, status, time.monotonic() - start, log.read())
 
@@ -120,7 +122,7 @@ def run(program: Program, arguments: list[str]) -> Outcome:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--since", metavar="COMMIT", help="test only the crates with files that differ from this commit")
-    parser.add_argument("--jobs", type=int, default=2, help="test programs at a time (default: %(default)s)")
+    parser.add_argument("--jobs", type=int, default=2, help="test programs at a time, besides the simulator (default: %(default)s)")
     parser.add_argument("arguments", nargs="*", help="filters for each test program, and after -- its flags")
     options = parser.parse_args()
 
@@ -136,13 +138,18 @@ def main() -> int:
 
     outcomes: list[Outcome] = []
     pool = ThreadPoolExecutor(options.jobs)
+    background = ThreadPoolExecutor(1)
     try:
-        runs = [pool.submit(run, program, filters.get(program.name, []) + options.arguments) for program in programs]
+        runs = []
+        for program in programs:
+            executor = background if program.name == BACKGROUND else pool
+            runs.append(executor.submit(run, program, filters.get(program.name, []) + options.arguments))
         for ended in as_completed(runs):
             outcomes.append(ended.result())
             print(f"tests: {outcomes[-1].program.name} has ended\n{outcomes[-1].output}", flush=True)
     finally:
         pool.shutdown(cancel_futures=True)
+        background.shutdown()
     for outcome in sorted(outcomes, key=lambda it: (it.status != 0, it.seconds)):
         verdict = "green" if outcome.status == 0 else f"FAILED with status {outcome.status}"
         print(f"program {outcome.program.name:20} {outcome.seconds:5.0f} s  {verdict}")
