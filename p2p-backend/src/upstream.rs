@@ -6,6 +6,7 @@
 //! never contacted, and requests to mirrors list the hops so far.
 
 mod answer;
+mod challengers;
 pub(crate) mod consent;
 pub(crate) mod files;
 mod hosts;
@@ -40,6 +41,7 @@ use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::settings::Settings;
 use answer::{Payload, partial};
+use challengers::Challengers;
 use link::{Link, Received};
 use links::Links;
 use probe::Probe;
@@ -107,6 +109,7 @@ trait Remote: Sync {
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     links: Links,
+    challengers: Arc<Challengers>,
     /// By their names in an origin.
     sources: BTreeMap<String, Arc<Source>>,
     /// Timeout of an authorization check at a mirror.
@@ -128,6 +131,7 @@ impl Upstreams {
     ) -> Arc<Self> {
         Arc::new(Self {
             links,
+            challengers: Challengers::open(&settings.data_dir),
             sources: sources.iter().map(|source| (Origin::upstream_of(&source.client.name), source.clone())).collect(),
             mirror_probe: settings.timeouts.first_byte_mirror.min(settings.timeouts.headers / 2),
             metrics,
@@ -219,11 +223,11 @@ impl Upstreams {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Some(hosts::of_callers(link, call.repo).client.clone()))
+        Ok(Some(hosts::of_callers(link, &self.challengers, call).client.clone()))
     }
 
     fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {
-        Registry { links: &self.links, via, link }
+        Registry { links: &self.links, challengers: &self.challengers, via, link }
     }
 
     /// Returns the counters of the bytes that come from `link`.

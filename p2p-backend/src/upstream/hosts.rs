@@ -2,9 +2,8 @@
 //!
 //! A caller has one `Authorization`, for the challenge that it got. So a host before the last is asked anonymously, with a token of
 //! the mirror's own if need be. The first host that refuses this is the caller's: its challenge is relayed, and no other host sees
-//! the answer to it.
+//! the answer to it ([`Challengers`]).
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,16 +15,13 @@ use nydus_registry::http::{HttpError, Pools, Reach};
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
 
 use super::Call;
+use super::challengers::Challengers;
 use super::link::Link;
 
 /// A request that fails, or is given up, after this long has met a host that does not answer.
 const SILENCE: Duration = Duration::from_secs(2);
 /// Such a host is asked after the others for this long.
 const SILENT_FOR: Duration = Duration::from_secs(60);
-/// After a refusal, a repository is not asked for anonymously for this long.
-const PRIVATE_FOR: Duration = Duration::from_secs(300);
-/// Beyond this many such repositories, all are forgotten.
-const MAX_PRIVATE: usize = 4096;
 
 /// The node's hosts, as this mirror may use them.
 #[derive(Debug, Clone)]
@@ -68,12 +64,7 @@ impl Table {
             let client = Client::for_host(registry, host, options)?;
             let mut link = Link::new(client.host().to_owned(), client, true, has_account);
             link.may_be_mirror = is_foreign;
-            links.push(HostLink {
-                link,
-                host: host.clone(),
-                silent_since: Mutex::default(),
-                private: Mutex::default(),
-            });
+            links.push(HostLink { link, host: host.clone(), silent_since: Mutex::default() });
             // containerd goes no further if this host serves it. Only the mirror may be refused, and its callers then read for themselves.
             if host.is_stripped {
                 break;
@@ -94,25 +85,11 @@ pub(super) struct HostLink {
     link: Link,
     host: Host,
     silent_since: Mutex<Option<Instant>>,
-    /// When each repository was refused to an anonymous request.
-    private: Mutex<HashMap<String, Instant>>,
 }
 
 impl HostLink {
     fn serves(&self, call: &Call<'_>) -> bool {
         self.host.resolves || call.repo.is_empty() || call.path.contains("/sha256:")
-    }
-
-    fn is_private(&self, repo: &str) -> bool {
-        lock(&self.private).get(repo).is_some_and(|refused| refused.elapsed() < PRIVATE_FOR)
-    }
-
-    fn note_private(&self, repo: &str) {
-        let mut private = lock(&self.private);
-        if private.len() >= MAX_PRIVATE {
-            private.clear();
-        }
-        private.insert(repo.to_owned(), Instant::now());
     }
 
     async fn timed<T>(&self, request: impl Future<Output = Result<T, RegistryError>>) -> Result<T, RegistryError> {
@@ -143,38 +120,53 @@ impl Drop for Wait<'_> {
 /// Runs `ask` with each host of `link` until one succeeds, or with `link` itself if it has none.
 pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryError>>>(
     link: &'l Link,
+    challengers: &Arc<Challengers>,
     call: &Call<'c>,
     ask: impl Fn(&'l Link, Call<'c>) -> F,
 ) -> Result<T, RegistryError> {
     if link.hosts.is_empty() {
-        return ask(link, call.clone()).await;
+        let authorization = challengers.authorization(call, Some(link.client.host()));
+        return ask(link, Call { authorization, ..call.clone() }).await;
     }
     let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
     hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
-    let is_callers = |host: &HostLink| std::ptr::eq(&raw const host.link, of_callers(link, call.repo));
+    let (candidates, roots) = candidates(link);
+    let chosen = challengers.of(call, &roots);
+    let server = chosen.and_then(|index| candidates.get(index)).map(|host| host.link.client.host());
+    // Without its token, a caller is challenged anew.
+    let call = &Call { authorization: challengers.authorization(call, server), ..call.clone() };
 
     let mut errors = Vec::new();
     for host in hosts {
-        if !is_callers(host) {
+        let index = candidates.iter().position(|candidate| std::ptr::eq(*candidate, host));
+        let is_callers = index.is_some_and(|index| index == chosen.unwrap_or(candidates.len() - 1));
+        if !is_callers {
             let anonymous = Call { authorization: None, as_mirror: true, ..call.clone() };
             let error = match host.timed(Box::pin(ask(&host.link, anonymous))).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
-            if is_denial(&error) && (is_challenge(&error) || host.link.client.was_challenged()) {
-                host.note_private(call.repo);
-            }
-            if !is_callers(host) {
+            let wants_login = is_challenge(&error) || (is_denial(&error) && host.link.client.was_challenged());
+            let may_be_chosen = chosen.is_none() && index.is_some();
+            if !(wants_login && may_be_chosen) {
                 tracing::debug!(host = host.link.name, %error, "asking the next host");
                 errors.extend(Some(error).filter(|error| host.host.pulls && !is_challenge(error)));
                 continue;
             }
         }
-        match host.timed(Box::pin(ask(&host.link, call.clone()))).await {
+        let error = match host.timed(Box::pin(ask(&host.link, call.clone()))).await {
             Ok(answer) => return Ok(answer),
-            Err(error) if is_challenge(&error) && call.authorization.is_none() && !call.as_mirror => return Err(error),
-            Err(error) => errors.insert(0, error),
+            Err(error) => error,
+        };
+        if let Some(index) = index.filter(|_| is_challenge(&error)) {
+            if !challengers.choose(call, &roots, index).await {
+                continue;
+            }
+            if call.authorization.is_none() && !call.as_mirror {
+                return Err(error);
+            }
         }
+        errors.insert(0, error);
     }
     // A denial must not pass for an outage, in which old grants count. Content is missing only if every host says so.
     let error = errors.into_iter().min_by_key(|error| (!is_denial(error), !error.is_transient()));
@@ -186,9 +178,15 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
 }
 
 /// Returns the host that gets the `Authorization` of a repository's callers.
-pub(super) fn of_callers<'l>(link: &'l Link, repo: &str) -> &'l Link {
-    let mut hosts = link.hosts.iter().filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
-    hosts.clone().find(|host| host.is_private(repo)).or(hosts.next_back()).map_or(link, |host| &host.link)
+pub(super) fn of_callers<'l>(link: &'l Link, challengers: &Challengers, call: &Call<'_>) -> &'l Link {
+    let (candidates, roots) = candidates(link);
+    challengers.of(call, &roots).and_then(|index| candidates.get(index).copied()).map_or(link, |host| &host.link)
+}
+
+/// Returns the hosts that may see a caller's credential, and their URLs.
+fn candidates(link: &Link) -> (Vec<&HostLink>, Vec<String>) {
+    let hosts = link.hosts.iter().filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
+    hosts.map(|host| (host, host.host.root.clone().unwrap_or_default())).unzip()
 }
 
 fn is_challenge(error: &RegistryError) -> bool {

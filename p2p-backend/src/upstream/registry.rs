@@ -1,5 +1,7 @@
 //! Reads by the registry protocol, from a registry or from another mirror.
 
+use std::sync::Arc;
+
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
@@ -8,6 +10,7 @@ use nydus_registry::registry::head::CONFIRM;
 use nydus_registry::registry::{Access, AuthIdentity, RegistryError};
 use nydus_scheduler::port::Upstream;
 
+use super::challengers::Challengers;
 use super::link::Link;
 use super::links::Links;
 use super::{Call, HOPS, REGISTRY, Remote, hosts};
@@ -16,6 +19,7 @@ use crate::origin::error::UpstreamError;
 #[derive(Clone, Copy)]
 pub(super) struct Registry<'l> {
     pub(super) links: &'l Links,
+    pub(super) challengers: &'l Arc<Challengers>,
     pub(super) via: Upstream,
     pub(super) link: &'l Link,
 }
@@ -41,7 +45,10 @@ impl Registry<'_> {
         call: &Call<'c>,
         ask: impl Fn(Self, Call<'c>) -> F,
     ) -> Result<T, RegistryError> {
-        hosts::in_order(self.link, call, |link, call| ask(Self { link, ..self }, call)).await
+        if self.via != Upstream::Registry {
+            return Box::pin(ask(self, call.clone())).await;
+        }
+        hosts::in_order(self.link, self.challengers, call, |link, call| ask(Self { link, ..self }, call)).await
     }
 
     /// Asks one host, and returns a successful response.

@@ -98,3 +98,70 @@ async fn grants_end_with_the_lent_header() {
         assert_eq!(send(node.get(&path)).await.0, status);
     }
 }
+
+fn has_seen(host: &MockRegistry, token: &str) -> bool {
+    host.requests().iter().any(|request| request.header("authorization").contains(token))
+}
+
+/// Makes the repository `a` of a host private, and returns the path of a blob in it.
+fn protect(host: &MockRegistry, token: &str) -> String {
+    host.only("a", &format!("Bearer {token}"));
+    host.issue_token("anonymous", None);
+    host.blob("a", b"private")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_stays_with_its_host_through_a_restart_and_an_outage() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut site, last] = [(); 2].map(|()| MockRegistry::start());
+    let path = protect(&site, "for-site");
+    protect(&last, "for-last");
+    let node = start(dir.path(), "").await;
+    hand_over(dir.path(), &[&site, &last].map(host)).await;
+    assert_eq!(send(node.get(&path)).await.0, 401);
+    assert_eq!(send(node.get(&path).bearer_auth("for-site")).await.0, 200);
+    node.stop().await;
+    site.stop();
+
+    let node = start(dir.path(), "").await;
+    let cold = site.blob("a", b"cold");
+    assert_eq!(send(node.get(&cold)).await.0, 503, "no other host's challenge is relayed");
+    assert_eq!(send(node.get(&cold).bearer_auth("for-site")).await.0, 503);
+    assert_eq!(send(node.get(&path).bearer_auth("for-site")).await.2, b"private");
+    site.restart().unwrap();
+    assert_eq!(send(node.get(&cold).bearer_auth("for-site")).await.2, b"cold");
+    assert!(!has_seen(&last, "for-site"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_begins_to_refuse_gets_no_token_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let [site, last] = [(); 2].map(|()| MockRegistry::start());
+    let path = protect(&last, "for-last");
+    let node = start(dir.path(), "").await;
+    hand_over(dir.path(), &[&site, &last].map(host)).await;
+    assert_eq!(send(node.get(&path)).await.1["www-authenticate"], last.challenge("a"));
+    protect(&site, "for-site");
+    assert_eq!(send(node.get(&path).bearer_auth("for-last")).await.2, b"private");
+
+    hand_over(dir.path(), &[host(&site)]).await;
+    let cold = site.blob("a", b"cold");
+    assert_eq!(send(node.get(&cold).bearer_auth("for-last")).await.1["www-authenticate"], site.challenge("a"));
+    assert_eq!(send(node.get(&cold).bearer_auth("for-site")).await.2, b"cold");
+    assert!(!has_seen(&site, "for-last"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_that_answers_no_challenge_reaches_no_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let [site, last] = [(); 2].map(|()| MockRegistry::start());
+    let path = protect(&last, "new");
+    let node = start(dir.path(), "").await;
+    hand_over(dir.path(), &[&site, &last].map(host)).await;
+    // containerd repeats its token after a challenge.
+    for _ in 0..2 {
+        assert_eq!(send(node.get(&path).bearer_auth("stray")).await.1["www-authenticate"], last.challenge("a"));
+    }
+    assert_eq!(send(node.get(&path).bearer_auth("new")).await.2, b"private");
+    assert!(!has_seen(&site, "stray") && !has_seen(&last, "stray"));
+}

@@ -1,0 +1,127 @@
+//! Knows for which host a caller's token is.
+//!
+//! A token does not say so, and a caller gets new ones from the realm of a challenge that may be days old. So the challenges of only one
+//! host are relayed for each repository. That choice is saved, and lasts until the registry has other hosts.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use http::HeaderValue;
+use nydus_host::sync::lock;
+use nydus_host::{input, private};
+use serde::{Deserialize, Serialize};
+
+use super::Call;
+
+const FILE: &str = "challengers.json";
+/// No choice may be forgotten, so further repositories have the last host.
+const MAX_REPOSITORIES: usize = 16_384;
+/// Beyond this many tokens, all are forgotten.
+const MAX_TOKENS: usize = 16_384;
+/// The repository of `/v2/`. Docker answers its challenge with tokens for any repository.
+const PING: &str = "";
+
+/// The host whose challenges are relayed, for each repository.
+#[derive(Debug)]
+pub(super) struct Challengers {
+    path: PathBuf,
+    registries: Mutex<BTreeMap<String, Choices>>,
+    /// Held while the file is written.
+    saving: Mutex<()>,
+    /// The server that each token was for when it was first seen, if that was known. By a hash of registry and token.
+    tokens: Mutex<HashMap<u64, Option<String>>>,
+    hasher: RandomState,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Choices {
+    hosts: Vec<String>,
+    /// An index into `hosts`.
+    repositories: BTreeMap<String, usize>,
+}
+
+impl Challengers {
+    /// Blocks.
+    pub(super) fn open(data_dir: &Path) -> Arc<Self> {
+        let path = data_dir.join(FILE);
+        let saved = input::read(&path, input::MAX_STATE).and_then(|saved| Ok(serde_json::from_slice(&saved)?));
+        if let Err(error) = &saved
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "callers of registries with several hosts have to log in anew");
+        }
+        Arc::new(Self {
+            path,
+            registries: Mutex::new(saved.unwrap_or_default()),
+            saving: Mutex::default(),
+            tokens: Mutex::default(),
+            hasher: RandomState::new(),
+        })
+    }
+
+    /// Returns which of `hosts` challenges the callers of a repository; none if that is still open.
+    pub(super) fn of(&self, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
+        chosen(&lock(&self.registries), call, hosts)
+    }
+
+    /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen yet.
+    pub(super) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
+        {
+            let mut registries = lock(&self.registries);
+            if let Some(chosen) = chosen(&registries, call, hosts) {
+                return chosen == index;
+            }
+            let choices = registries.entry(call.registry.to_owned()).or_default();
+            if choices.hosts != hosts {
+                *choices = Choices { hosts: hosts.to_vec(), repositories: BTreeMap::new() };
+            }
+            if call.repo == PING && choices.repositories.values().any(|other| *other != index) {
+                return false;
+            }
+            choices.repositories.insert(call.repo.to_owned(), index);
+        }
+        let own = self.clone();
+        if let Err(error) =
+            tokio::task::spawn_blocking(move || own.save()).await.unwrap_or_else(|join| Err(join.into()))
+        {
+            tracing::warn!(path = %self.path.display(), %error, "cannot save; callers have to log in anew after a restart");
+        }
+        true
+    }
+
+    /// Returns the caller's `Authorization` if it is for `server`, which now challenges the callers of its repository.
+    pub(super) fn authorization<'c>(&self, call: &Call<'c>, server: Option<&str>) -> Option<&'c HeaderValue> {
+        let given = call.authorization?;
+        // A caller answers every challenge with the same password.
+        if !given.as_bytes().starts_with(b"Basic ") {
+            let mut tokens = lock(&self.tokens);
+            if tokens.len() >= MAX_TOKENS {
+                tokens.clear();
+            }
+            let key = self.hasher.hash_one((call.registry, given.as_bytes()));
+            if tokens.entry(key).or_insert_with(|| server.map(str::to_owned)).as_deref() != server {
+                return None;
+            }
+        }
+        server.and(Some(given))
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let _saving = lock(&self.saving);
+        let content = serde_json::to_vec(&*lock(&self.registries))?;
+        let new = self.path.with_extension("new");
+        private::write(&new, content)?;
+        std::fs::rename(new, &self.path)
+    }
+}
+
+fn chosen(registries: &BTreeMap<String, Choices>, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
+    let last = hosts.len().checked_sub(1)?;
+    let choices = registries.get(call.registry).filter(|choices| choices.hosts == hosts);
+    let saved = choices.and_then(|choices| choices.repositories.get(call.repo).or(choices.repositories.get(PING)));
+    let is_full = || registries.values().map(|choices| choices.repositories.len()).sum::<usize>() >= MAX_REPOSITORIES;
+    saved.copied().or_else(|| (last == 0 || (call.repo != PING && is_full())).then_some(last))
+}
