@@ -6,6 +6,8 @@
 //!
 //! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
 //! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
+//!
+//! `backend/candidates`, with or without `repository`, lists backend sections whose credentials are worth trying on a missing blob.
 //! Its `equivalents` are layers that can replace lost blobs.
 
 use std::collections::BTreeMap;
@@ -29,6 +31,8 @@ pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait earlier.
 const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(100);
+/// Shorter, because the blob is probably missing, and another source may have it.
+const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(25);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -99,7 +103,9 @@ impl BackendSource {
                 credential(&mount.get_with_retry("", &[], CREDENTIAL_TIMEOUT).await.map_err(|error| error.to_string())?)
             }
         });
-        own.with_alternatives(move || mount.clone().alternatives())
+        let listing = mount.clone();
+        own.with_candidates(move || listing.clone().candidates(None))
+            .with_alternatives(move || mount.clone().alternatives())
     }
 }
 
@@ -153,8 +159,20 @@ impl ImageClient {
         }
     }
 
+    async fn candidates(self: Arc<Self>, repository: Option<String>) -> Result<Vec<Credential>, String> {
+        let query = repository.as_deref().map(|name| ("repository", name));
+        match self.get_with_retry("/candidates", query.as_slice(), CANDIDATES_TIMEOUT).await {
+            Ok(list) => list.as_array().into_iter().flatten().map(credential).collect(),
+            // Other snapshotters have no such route.
+            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Vec::new()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
     fn credentials_of(self: Arc<Self>, repository: String) -> CredentialSource {
         let answered = Arc::new(AtomicBool::new(false));
+        let listing = self.clone();
+        let name = repository.clone();
         CredentialSource::new(move || {
             let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
             async move {
@@ -169,6 +187,7 @@ impl ImageClient {
                 credential(&section)
             }
         })
+        .with_candidates(move || listing.clone().candidates(Some(name.clone())))
     }
 }
 

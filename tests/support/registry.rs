@@ -197,6 +197,11 @@ impl MockRegistry {
         access.login = login.map(str::to_owned);
     }
 
+    /// Answers a wrong login with an anonymous token, and that token with 404.
+    pub fn hide_private_content(&self) {
+        self.shared.state().access.hides = true;
+    }
+
     /// Asks callers for a password instead of a token.
     pub fn ask_for_password(&self) {
         self.shared.state().access.asks_for_password = true;

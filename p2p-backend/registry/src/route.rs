@@ -12,6 +12,7 @@
 mod alternatives;
 mod eviction;
 mod health;
+mod hidden;
 mod host;
 mod lineup;
 mod manifests;

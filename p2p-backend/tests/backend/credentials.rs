@@ -157,3 +157,29 @@ async fn refused_head_keeps_the_token() {
         assert_eq!(registry.requests().iter().filter(|request| request.path() == "/token/").count(), tokens);
     }
 }
+
+#[tokio::test]
+async fn missing_blob_costs_one_lookup_and_not_the_credential() {
+    let [accepted, listed, asked] = [1, 0, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let guarded = rotating_password(&accepted);
+    let origin = Server::start(move |seen| {
+        let is_missing = !seen.path().ends_with(blob().as_str()) && !seen.header("authorization").is_empty();
+        if is_missing { Reply::new(404) } else { guarded(seen) }
+    })
+    .await;
+    let mut options = renewing(&accepted, &asked);
+    let lists = Arc::clone(&listed);
+    options.renewal = options.renewal.map(|source| {
+        source.with_candidates(move || {
+            lists.fetch_add(1, SeqCst);
+            async { Ok(vec![basic(2)]) }
+        })
+    });
+    let route = route(&origin.host(), json!([]), options);
+    let missing = "0f".repeat(32).parse().unwrap();
+    for _ in 0..3 {
+        assert!(route.read(&missing, 0..9, Urgency::Demand).await.unwrap_err().is_missing());
+    }
+    assert_eq!(read(&route).await.unwrap(), expected());
+    assert_eq!([listed.load(SeqCst), asked.load(SeqCst)], [1, 0]);
+}

@@ -59,6 +59,7 @@ pub fn private(daemons: Daemons) -> Router {
         .route("/api/v1/daemons/{id}/backend", get(show_backend))
         .route("/api/v1/daemons/{id}/backend/alternatives", get(show_alternatives))
         .route("/api/v1/daemons/{id}/backend/credential", get(show_credential))
+        .route("/api/v1/daemons/{id}/backend/candidates", get(show_candidates))
         .with_state(daemons)
 }
 
@@ -116,6 +117,20 @@ async fn show_credential(
     Query(query): Query<CredentialQuery>,
 ) -> Response {
     image_response(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
+}
+
+#[derive(Deserialize)]
+struct CandidatesQuery {
+    mountpoint: String,
+    repository: Option<String>,
+}
+
+async fn show_candidates(
+    State(daemons): State<Daemons>,
+    Path(id): Path<String>,
+    Query(query): Query<CandidatesQuery>,
+) -> Response {
+    image_response(daemons.candidates(id, query.mountpoint, query.repository).await)
 }
 
 fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {

@@ -58,6 +58,15 @@ impl Keychain {
         rejected: &[ResolvedCredential],
         timeout: Duration,
     ) -> Result<ResolvedCredential, Outlook> {
+        self.lookups.first(&self.lookups_for(image), rejected, timeout)
+    }
+
+    /// Like [`Self::fresh`], but waits for all of them.
+    pub(super) fn all_fresh(&self, image: &Reference, timeout: Duration) -> Vec<ResolvedCredential> {
+        self.lookups.all(&self.lookups_for(image), timeout)
+    }
+
+    fn lookups_for(&self, image: &Reference) -> Vec<Lookup> {
         let registry = image.registry().to_owned();
         let name = format!("{registry}/{}", image.repository());
         let mut lookups = Vec::new();
@@ -70,7 +79,7 @@ impl Keychain {
             }
         }
         lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || ask_docker(&registry)) });
-        self.lookups.first(&lookups, rejected, timeout)
+        lookups
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.

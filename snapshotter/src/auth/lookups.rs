@@ -67,6 +67,26 @@ impl Lookups {
         rejected: &[ResolvedCredential],
         timeout: Duration,
     ) -> Result<ResolvedCredential, Outlook> {
+        self.find(lookups, timeout, |found| !rejected.contains(found))
+    }
+
+    /// Returns all answers that come within `timeout`, the latest first. Blocks.
+    pub(super) fn all(self: &Arc<Self>, lookups: &[Lookup], timeout: Duration) -> Vec<ResolvedCredential> {
+        let mut all = Vec::new();
+        let _nothing = self.find(lookups, timeout, |found| {
+            all.retain(|other| other != found);
+            all.insert(0, found.clone());
+            false
+        });
+        all
+    }
+
+    fn find(
+        self: &Arc<Self>,
+        lookups: &[Lookup],
+        timeout: Duration,
+        mut is_wanted: impl FnMut(&ResolvedCredential) -> bool,
+    ) -> Result<ResolvedCredential, Outlook> {
         let asked = Instant::now();
         let mut runs = lock(&self.runs);
         runs.retain(|_, run| !matches!(run, Run::Ended { ended, .. } if ended.elapsed() > CURRENT));
@@ -75,7 +95,7 @@ impl Lookups {
         loop {
             for lookup in std::mem::take(&mut open) {
                 if let Some(Run::Ended { began, answer, .. }) = runs.get(&lookup.key) {
-                    if let Some(found) = answer.found.iter().find(|found| !rejected.contains(found)) {
+                    if let Some(found) = answer.found.iter().find(|found| is_wanted(found)) {
                         return Ok(found.clone());
                     }
                     if *began >= asked {

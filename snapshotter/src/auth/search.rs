@@ -26,6 +26,10 @@ const LAG: Duration = Duration::from_secs(10);
 const GIVEN_UP: Duration = Duration::from_secs(30);
 const MIN_PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(4);
+/// How long a missing blob waits for fresh credentials. nydusd gives up after 25 s.
+const LATEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Stored credentials that are tried on a missing blob. Many wrong ones could lock the account.
+const LATEST_STORED: usize = 4;
 
 /// What one reader of a repository has tried.
 #[derive(Debug, Clone, Default)]
@@ -88,6 +92,19 @@ impl Search {
         };
         format!("registry rejected the pull credential, and no other was found: {advice}")
     }
+}
+
+/// Returns the fresh credentials and the latest stored ones, for a reader whose own may or may not have expired. Blocks.
+pub(crate) fn latest(keychain: &Keychain, image: &Reference, pulls: Vec<PullSecret>) -> Vec<ResolvedCredential> {
+    let mut all = keychain.all_fresh(image, LATEST_TIMEOUT);
+    let limit = all.len() + LATEST_STORED;
+    let suspects = Vec::from_iter(pulls.iter().map(ResolvedCredential::from));
+    for stored in keychain.candidates(image, pulls, &suspects).iter().map(ResolvedCredential::from) {
+        if all.len() < limit && !all.contains(&stored) {
+            all.push(stored);
+        }
+    }
+    all
 }
 
 /// Paces the repetitions of one step, each on a copy of the same [`Search`].

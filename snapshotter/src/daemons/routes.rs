@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result};
-use futures::TryFutureExt as _;
 use nydus_registry::{BackendKind, Credential, CredentialSource, Route, RouteOptions};
 use nydusd::backend_source;
 use nydusd::config::Template;
@@ -70,8 +69,16 @@ impl Inner {
     fn credentials(
         self: Arc<Self>,
         in_use: Option<Credential>,
-        find: impl Fn(&Self) -> Result<RemoteSource> + Send + Sync + 'static,
+        find: impl Fn(&Self) -> Result<RemoteSource> + Clone + Send + Sync + 'static,
     ) -> CredentialSource {
+        let list = {
+            let inner = self.clone();
+            let find = find.clone();
+            move || -> Result<Vec<Credential>> {
+                let sections = inner.candidates(find(&inner)?)?;
+                sections.iter().map(|section| backend_source::credential(section).map_err(anyhow::Error::msg)).collect()
+            }
+        };
         let reader = Reader::new(self);
         let next = Arc::new(move || {
             let next =
@@ -83,10 +90,14 @@ impl Inner {
         });
         CredentialSource::new(move || {
             let next = next.clone();
-            async move { tokio::task::spawn_blocking(move || next()).await? }
-                .map_err(|error: anyhow::Error| format!("{error:#}"))
+            look_up(move || next())
         })
+        .with_candidates(move || look_up(list.clone()))
     }
+}
+
+async fn look_up<T: Send + 'static>(lookup: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T, String> {
+    tokio::task::spawn_blocking(lookup).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
 }
 
 /// Tries credentials apart from nydusd and other routes, under a number that no image has.

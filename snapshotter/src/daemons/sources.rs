@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError, bootstrap};
 use crate::auth::credentials::ResolvedCredential;
-use crate::auth::search::{Backoff, Search};
+use crate::auth::search::{self, Backoff, Search};
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
@@ -136,6 +136,24 @@ impl Daemons {
             }
         }
     }
+
+    /// Returns backend sections with the credentials to try on a missing blob, for one of those repositories or else the mounted one.
+    pub(crate) async fn candidates(
+        &self,
+        name: String,
+        mountpoint: String,
+        repository: Option<String>,
+    ) -> Result<Option<Value>> {
+        let lookup = move |inner: &Inner| {
+            let Some((instance, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
+            let remote = match repository {
+                Some(repository) => inner.remote(&record, &repository)?,
+                None => instance.image.and_then(|image| image.parse().ok()).map(RemoteSource::of),
+            };
+            remote.map(|remote| inner.candidates(remote).map(Value::from)).transpose()
+        };
+        self.inner.blocking(lookup).await
+    }
 }
 
 impl Inner {
@@ -249,6 +267,17 @@ impl Inner {
         let mut template = self.template.clone().without_store();
         template::set_repository(&mut template, repository, self.settings.skip_verify);
         template
+    }
+
+    /// Changes nothing. Blocks while helpers and providers run.
+    pub(super) fn candidates(&self, RemoteSource { reference, secret, .. }: RemoteSource) -> Result<Vec<Value>> {
+        let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
+        let section = |credential: &ResolvedCredential| {
+            let mut template = self.template_for(&reference);
+            template::set_credential(&mut template, credential);
+            json!({"type": "registry", "config": template.backend_table()})
+        };
+        Ok(search::latest(&self.settings.keychain, &reference, pulls).iter().map(section).collect())
     }
 
     /// Picks a credential for the repository, first that of its last pull.

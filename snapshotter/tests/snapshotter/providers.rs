@@ -181,3 +181,12 @@ async fn abandoned_request_uses_up_no_credential() {
     node.read_all().await;
     assert_eq!(node.renewals(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn password_is_renewed_where_the_registry_hides_blobs() {
+    let Some(node) = Node::start().await else { return };
+    node.registry.0.hide_private_content();
+    node.rotate(&format!("echo {}", password(2)));
+    node.read_all().await;
+    assert_eq!(node.renewals(), 0, "no password was rejected");
+}

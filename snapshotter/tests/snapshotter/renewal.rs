@@ -13,7 +13,7 @@ use nydus_test_support::registry::{ANY, MockRegistry};
 const REPOSITORY: &str = "team/golden";
 
 /// A registry with token authentication that accepts only the current password and token.
-pub(crate) struct Registry(MockRegistry);
+pub(crate) struct Registry(pub(crate) MockRegistry);
 
 fn auth(number: usize) -> String {
     base64::engine::general_purpose::STANDARD.encode(format!("puller:{}", password(number)))

@@ -7,11 +7,14 @@ use serde_json::json;
 use super::response::Response;
 use super::{ANY, Request};
 
+const ANONYMOUS: &str = "nobody";
+
 #[derive(Debug, Default)]
 pub(super) struct Access {
     /// The values of `Authorization` that each private repository accepts.
     pub(super) accepted: HashMap<String, Vec<String>>,
     pub(super) asks_for_password: bool,
+    pub(super) hides: bool,
     /// The URL of the token service.
     pub(super) realm: String,
     pub(super) token: Option<String>,
@@ -24,6 +27,9 @@ impl Access {
     pub(super) fn refusal(&self, request: &Request) -> Option<Response> {
         let repository = request.subject().map(|(repository, _)| repository);
         let accepted = repository.and_then(|name| self.accepted.get(name)).or(self.accepted.get(ANY))?;
+        if request.header("authorization").strip_prefix("Bearer ") == Some(ANONYMOUS) && self.hides {
+            return Some(Response::new(404));
+        }
         let may_read = accepted.iter().any(|value| value == request.header("authorization"));
         (!may_read).then(|| Response::new(401).header("WWW-Authenticate", self.challenge(repository)))
     }
@@ -40,6 +46,9 @@ impl Access {
     pub(super) fn issue(&self, request: &Request) -> Response {
         match (&self.token, &self.login) {
             (None, _) => Response::new(503),
+            (_, Some(login)) if login != request.header("authorization") && self.hides => {
+                Response::new(200).text(json!({"token": ANONYMOUS}).to_string())
+            }
             (_, Some(login)) if login != request.header("authorization") => Response::new(401),
             (Some(token), _) => Response::new(200).text(json!({"token": token, "expires_in": 300}).to_string()),
         }

@@ -60,10 +60,13 @@ impl HostAccess {
 
     /// Takes the image's new credential.
     pub(super) fn offer(&self, client: &Client, credential: &Credential) {
-        *lock(&self.image) = credential.clone();
+        let old = std::mem::replace(&mut *lock(&self.image), credential.clone());
         *lock(&self.failed_at) = None;
         if !self.is_foreign {
             client.set_credential(credential.clone());
+        } else if client.uses(&old) {
+            // The next refusal starts a search, also if it is a 404.
+            client.set_credential(Credential::Anonymous);
         }
     }
 

@@ -23,12 +23,14 @@ pub(super) const MAX_RENEWALS: u32 = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type CredentialResult = Result<Credential, String>;
+type Candidates = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Credential>, String>> + Send + Sync>;
 
 /// Provides the current credential of one repository, and optionally other locations of its blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct CredentialSource {
     get: Arc<dyn Fn() -> BoxFuture<'static, CredentialResult> + Send + Sync>,
     lookup: Option<Lookup>,
+    candidates: Option<Candidates>,
 }
 
 impl fmt::Debug for CredentialSource {
@@ -43,7 +45,7 @@ impl CredentialSource {
     where
         F: Future<Output = CredentialResult> + Send + 'static,
     {
-        Self { get: Arc::new(move || get().boxed()), lookup: None }
+        Self { get: Arc::new(move || get().boxed()), lookup: None, candidates: None }
     }
 
     /// Adds a function that lists other locations of the repository's blobs, called when a read fails or stalls.
@@ -53,6 +55,16 @@ impl CredentialSource {
         F: Future<Output = Result<Vec<Alternative>, String>> + Send + 'static,
     {
         Self { lookup: Some(Arc::new(move || list().boxed())), ..self }
+    }
+
+    /// Adds a function that lists credentials to try on a missing blob. Its call does not mean that the one in use was refused.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_candidates<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Vec<Credential>, String>> + Send + 'static,
+    {
+        Self { candidates: Some(Arc::new(move || list().boxed())), ..self }
     }
 
     pub(super) fn current(&self) -> BoxFuture<'static, CredentialResult> {
@@ -77,6 +89,17 @@ impl Renewal {
 }
 
 impl Sources {
+    /// Returns the credentials to try on a missing blob.
+    pub(super) async fn candidates(&self) -> Vec<Credential> {
+        let Some(list) = self.renewal.as_ref().and_then(|renewal| renewal.source.candidates.as_ref()) else {
+            return Vec::new();
+        };
+        list().await.unwrap_or_else(|why| {
+            tracing::warn!(place = %self.place, why, "cannot look up other credentials for a missing blob");
+            Vec::new()
+        })
+    }
+
     /// Returns how often the credential was replaced.
     pub(super) fn credentials_seen(&self) -> u64 {
         self.replaced.load(Ordering::Acquire)

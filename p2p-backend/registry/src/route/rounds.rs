@@ -100,6 +100,7 @@ impl Route {
             let mut garbled = 0;
             let mut late = None;
             let mut suspects = Vec::new();
+            let mut hiding = Vec::new();
             let mut has_host_failed = false;
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
@@ -138,6 +139,9 @@ impl Route {
                 if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
                     suspects.push((source.clone(), now));
                 }
+                if source.may_hide(&error) {
+                    hiding.push(Arc::clone(source.name()));
+                }
                 match source.classify(&error, urgency) {
                     RetryAction::Retry => {}
                     RetryAction::RetryBriefly => garbled += 1,
@@ -170,6 +174,9 @@ impl Route {
                 && sources.has_newer_credential(credentials, deadline).await
             {
                 renewals += 1;
+                continue;
+            }
+            if refusal.is_some() && sources.uncover(blob, &hiding, credentials, deadline).await {
                 continue;
             }
             if let Some(refusal) = refusal.filter(|_| undecided == 0) {

@@ -8,6 +8,7 @@ use nydus_host::sync::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::hidden::Missing;
 use super::lineup::{Lineup, Setup};
 use super::renewal::Renewal;
 use super::source::{Common, Source};
@@ -28,6 +29,7 @@ pub(super) struct Sources {
     setup: Setup,
     current: Mutex<Current>,
     pub(super) renewal: Option<Renewal>,
+    pub(super) missing: Missing,
     /// A host that has not answered in time, while no other source has served.
     pub(super) late: watch::Sender<Option<Arc<Source>>>,
     /// How often the credential was replaced.
@@ -94,6 +96,7 @@ impl Sources {
             setup,
             current: Mutex::new(Current { lineup, table, credential }),
             renewal,
+            missing: Missing::default(),
             replaced: AtomicU64::new(0),
             late: watch::Sender::default(),
             unanswered: Mutex::default(),
@@ -116,6 +119,15 @@ impl Sources {
             }
         }
         current.lineup.all.clone()
+    }
+
+    /// Opens the sources once more with another credential, which no read uses.
+    pub(super) fn open_with(&self, credential: &Credential) -> Vec<Arc<Source>> {
+        let table = lock(&self.current).table.clone();
+        self.setup.open(table.as_deref(), credential).map(|lineup| lineup.all).unwrap_or_else(|why| {
+            tracing::warn!(place = %self.place, why, "cannot try another credential; correct hosts.toml");
+            Vec::new()
+        })
     }
 
     /// Has a host that has sent corrupt data asked after the others.

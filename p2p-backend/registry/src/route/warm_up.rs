@@ -4,7 +4,7 @@ use futures::future::join_all;
 use nydus_rafs::BlobId;
 
 use super::source::SourceRequest;
-use super::{Avoid, Backend, Priority, Route};
+use super::{Avoid, Backend, Route};
 
 /// Maximum number of blobs whose redirect targets are resolved, each over its own connection.
 const MAX_BLOBS: usize = 8;
@@ -20,13 +20,7 @@ impl Route {
             (SourceRequest::Size, &blobs[..blobs.len().min(1)])
         } else {
             // Redirect targets are signed for GET.
-            let request = SourceRequest::Bytes {
-                range: 0..1,
-                priority: Priority::high(),
-                avoid: Avoid::Nothing,
-                progress: &|_| {},
-            };
-            (request, &blobs[blobs.len().saturating_sub(MAX_BLOBS)..])
+            (SourceRequest::first_byte(), &blobs[blobs.len().saturating_sub(MAX_BLOBS)..])
         };
         let answers = join_all(blobs.iter().map(|(blob, _)| source.send(&sources.repository, blob, &request))).await;
         if let Some(error) = answers.into_iter().find_map(Result::err) {
