@@ -20,6 +20,8 @@ const HEAD_START: Duration = Duration::from_secs(5);
 /// A credential that is rejected this soon has probably never worked.
 const AT_ONCE: Duration = Duration::from_secs(5);
 const MAX_REJECTED: usize = 256;
+/// Fresh credentials that may be rejected at once before a search ends. Stored ones do not count, because they run out.
+const MAX_FUTILE: u32 = 10;
 /// How long a program may repeat a rejected credential. It is short, because a helper may only store a password that was revoked.
 const LAG: Duration = Duration::from_secs(10);
 /// After a search has given up, the next ones do not wait, until rejections have paused for this long.
@@ -38,6 +40,8 @@ pub(crate) struct Search {
     rejected: Vec<ResolvedCredential>,
     /// When the last choice was made, if that was a fresh credential.
     chose_fresh: Option<Instant>,
+    /// The fresh credentials in a row that were rejected at once.
+    futile: u32,
     /// When it last found nothing, and why.
     gave_up: Option<(Instant, Outlook)>,
     /// For how long the last step is worth repeating.
@@ -59,10 +63,19 @@ impl Search {
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
         let candidates = keychain.candidates(image, pulls, &self.rejected);
         let stored = candidates.iter().map(ResolvedCredential::from).find(|found| !self.rejected.contains(found));
-        let fresh_has_failed = self.chose_fresh.take().is_some_and(|chosen| chosen.elapsed() < AT_ONCE);
+        let chosen = self.chose_fresh.take();
+        let fresh_has_failed = chosen.is_some_and(|chosen| chosen.elapsed() < AT_ONCE);
+        if chosen.is_some() {
+            self.futile = if fresh_has_failed { self.futile + 1 } else { 0 };
+        }
         let timeout = match stored {
             Some(_) if fresh_has_failed => return stored,
             Some(_) => HEAD_START,
+            None if fresh_has_failed && self.futile >= MAX_FUTILE => {
+                self.give_up(Outlook::Lagging);
+                self.patience = Duration::ZERO;
+                return None;
+            }
             None => RUN_TIMEOUT,
         };
         let fresh = keychain.fresh(image, &self.rejected, timeout);
@@ -72,6 +85,7 @@ impl Search {
 
     fn give_up(&mut self, outlook: Outlook) {
         self.rejected.clear();
+        self.futile = 0;
         let earlier = self.gave_up.replace((Instant::now(), outlook));
         self.patience = match outlook {
             _ if earlier.is_some_and(|(when, _)| when.elapsed() < GIVEN_UP) => Duration::ZERO,
@@ -86,7 +100,7 @@ impl Search {
         let advice = match self.gave_up.map(|(_, outlook)| outlook).unwrap_or_default() {
             Outlook::Settled => "log in again as root, or pull the image again",
             Outlook::Lagging => {
-                "the credential provider or helper repeats it, so check that its account may read the image"
+                "the credential provider or helper has no better one, so check that its account may read the image"
             }
             Outlook::Failing => "a credential provider or helper fails or hangs, so run it as root to see why",
         };
@@ -136,6 +150,28 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ever_new_passwords_end_the_search_after_all_stored_ones() {
+        let config = tempfile::NamedTempFile::new().expect("a file");
+        let provider = serde_json::json!({
+            "name": "sh", "matchImages": ["r.invalid"], "defaultCacheDuration": "0s",
+            "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+            "args": ["-c", r#"printf '{"auth": {"r.invalid": {"password": "%s"}}}' $$"#],
+        });
+        std::fs::write(&config, serde_json::json!({"providers": [provider]}).to_string()).expect("written");
+        let providers = crate::auth::providers::Providers::new(config.path(), "/bin".as_ref());
+        let keychain = Keychain::with_providers(Some(providers));
+        let image = "r.invalid/app".parse().expect("a reference");
+        let pulls = Vec::from_iter((0..15).map(|number| PullSecret { user: "u".into(), secret: number.to_string() }));
+        let mut search = Search::default();
+        let mut tried = Vec::new();
+        while let Some(next) = search.next(&keychain, &image, pulls.clone(), tried.last().cloned()) {
+            tried.push(next);
+            assert!(tried.len() < 50);
+        }
+        assert!(pulls.iter().all(|pull| tried.contains(&pull.into())));
+    }
 
     #[tokio::test]
     async fn only_programs_are_waited_for_and_only_once() {

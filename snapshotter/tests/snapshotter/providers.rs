@@ -190,3 +190,16 @@ async fn password_is_renewed_where_the_registry_hides_blobs() {
     node.read_all().await;
     assert_eq!(node.renewals(), 0, "no password was rejected");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tries twelve passwords, a second apart"]
+async fn stale_pull_secrets_do_not_fail_a_read_while_the_provider_lags() {
+    let Some(mut node) = Node::start().await else { return };
+    for number in 10..25 {
+        node.pull_with(number).await;
+    }
+    let [old, new] = [1, 2].map(password);
+    node.rotate(&format!("echo >>runs; [ $(wc -l <runs) -gt 12 ] && echo {new} || echo {old}"));
+    node.read_all().await;
+    assert!(node.renewals() > 10);
+}

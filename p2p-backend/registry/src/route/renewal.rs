@@ -17,8 +17,6 @@ use super::alternatives::{Alternative, Lookup};
 use super::sources::Sources;
 use crate::credentials::Credential;
 
-/// New credentials that one read tries. A provider may issue ever new ones for an account without access.
-pub(super) const MAX_RENEWALS: u32 = 10;
 /// Minimum interval between lookups.
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -10,7 +10,6 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use super::health::FailureCost;
-use super::renewal::MAX_RENEWALS;
 use super::source::{RetryAction, Source, SourceRequest, SourceResponse};
 use super::sources::Sources;
 use super::{Reply, Route, SourceError, Urgency};
@@ -87,7 +86,6 @@ impl Route {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
-        let mut renewals = 0;
         let mut may_drop_token = true;
         for round in 1_u32.. {
             sources.note_traffic();
@@ -169,11 +167,8 @@ impl Route {
                 continue;
             }
             let refusal = refusals.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
-            if matches!(refusal, Some(Failure::Denied(_)))
-                && renewals < MAX_RENEWALS
-                && sources.has_newer_credential(credentials, deadline).await
+            if matches!(refusal, Some(Failure::Denied(_))) && sources.has_newer_credential(credentials, deadline).await
             {
-                renewals += 1;
                 continue;
             }
             if refusal.is_some() && sources.uncover(blob, &hiding, credentials, deadline).await {
