@@ -26,6 +26,8 @@ pub mod labels;
 pub mod layout;
 pub mod meta;
 pub mod notify;
+#[doc(hidden)]
+pub mod processes;
 mod repositories;
 pub mod run;
 pub mod snapshots;

@@ -48,7 +48,7 @@ impl Instance {
         let runtime = &self.store.context.runtime;
         let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
         let Some(after) = after.filter(|_| !lock(&self.progress).completed) else { return };
-        let is_used = || self.containers().is_none_or(|containers| containers > 0 && has_overlay());
+        let is_used = || self.containers().is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()));
         if self.store.context.dir.keeps_files()
             && lock(&self.use_timer).is_due(now, Duration::from_secs(after.into()), is_used)
         {

@@ -12,7 +12,7 @@ use nydus_registry::registry::Reference;
 
 use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, ask_docker, lookup_with_timeout};
 use crate::auth::lookups::{Lookup, Lookups, Outlook};
-use crate::auth::providers::Providers;
+use crate::auth::providers::{Providers, Unrenewable};
 use crate::kubernetes::secrets::Secrets;
 use crate::labels::PullSecret;
 
@@ -80,6 +80,11 @@ impl Keychain {
         }
         lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || ask_docker(&registry)) });
         lookups
+    }
+
+    /// Blocks.
+    pub(crate) fn unrenewable(&self) -> Unrenewable {
+        self.providers.as_deref().map(Providers::unrenewable).unwrap_or_default()
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.

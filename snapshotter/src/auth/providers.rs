@@ -6,6 +6,7 @@
 //! The configuration is read for each lookup, because a cloud's agent may write it after the snapshotter has started.
 
 mod config;
+mod environment;
 
 use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,15 +17,19 @@ use std::time::{Duration, Instant};
 
 use nydus_host::sync::lock;
 use nydus_host::{input, text};
+use nydus_registry::registry::Reference;
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
 use crate::auth::lookups::{Answer, Outlook};
 use crate::kubernetes::secrets;
 use config::{Configuration, Provider, Variable};
+use environment::Environment;
 
 /// The limit for one provider, as in kubelet.
 pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(60);
+/// So many bytes from the end of a failed provider's standard error are logged.
+const MAX_COMPLAINT: usize = 1024;
 
 /// The providers cannot be loaded. The message completes "reading kubelet's credential providers".
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +78,23 @@ struct CacheEntry {
     expires: Instant,
 }
 
+/// The images whose provider takes a pod's service account token. Only kubelet may request one, so their passwords cannot be renewed.
+#[derive(Debug, Default)]
+pub(crate) struct Unrenewable {
+    patterns: Vec<String>,
+}
+
+impl Unrenewable {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.patterns.is_empty()
+    }
+
+    pub(crate) fn contains(&self, image: &Reference) -> bool {
+        let name = format!("{}/{}", image.registry(), image.repository());
+        self.patterns.iter().any(|pattern| matches_image(pattern, &name))
+    }
+}
+
 /// The providers of this node.
 pub struct Providers {
     config: PathBuf,
@@ -80,6 +102,7 @@ pub struct Providers {
     /// By provider, and by image, registry or nothing.
     cache: Mutex<HashMap<(String, String), CacheEntry>>,
     logged_problems: Mutex<Vec<String>>,
+    environment: Environment,
 }
 
 impl std::fmt::Debug for Providers {
@@ -99,6 +122,7 @@ impl Providers {
             programs: programs.to_owned(),
             cache: Mutex::default(),
             logged_problems: Mutex::default(),
+            environment: Environment::default(),
         }
     }
 
@@ -121,7 +145,9 @@ impl Providers {
                 Ok(file) if !file.is_file() || file.permissions().mode() & 0o111 == 0 => {
                     Err(ProvidersError::Odd { path, why: "it is not executable".to_owned() })
                 }
-                Ok(_) if token_attributes.is_some() => Ok(format!("{name} (without a service account's token)")),
+                Ok(_) if token_attributes.is_some() => {
+                    Ok(format!("{name} (takes a service account's token, so its images are fetched whole)"))
+                }
                 Ok(_) => Ok(name),
             }
         };
@@ -134,6 +160,13 @@ impl Providers {
             self.cached(&provider, image).or_else(|| self.ask(&provider, image)).unwrap_or_default()
         };
         credentials(self.matching(image).into_iter().flat_map(accounts), image).into_iter().next()
+    }
+
+    /// Blocks.
+    pub(super) fn unrenewable(&self) -> Unrenewable {
+        let mut providers = Configuration::read(&self.config).providers;
+        providers.retain(|provider| provider.token_attributes.is_some());
+        Unrenewable { patterns: providers.into_iter().flat_map(|provider| provider.match_images).collect() }
     }
 
     /// Returns the providers of an image.
@@ -168,7 +201,7 @@ impl Providers {
 
     /// Runs a provider, and caches its response. A failure is logged.
     fn ask(&self, provider: &Provider, image: &str) -> Option<Accounts> {
-        let response = match run(provider, &self.programs.join(&provider.name), image) {
+        let response = match run(provider, &self.programs.join(&provider.name), &self.environment, image) {
             Ok(response) => response,
             Err(why) => {
                 tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
@@ -224,9 +257,15 @@ fn credentials(accounts: impl IntoIterator<Item = (String, AuthConfig)>, image: 
 }
 
 /// Runs a provider for an image.
-fn run(provider: &Provider, program: &Path, image: &str) -> Result<ProviderResponse, String> {
+fn run(
+    provider: &Provider,
+    program: &Path,
+    environment: &Environment,
+    image: &str,
+) -> Result<ProviderResponse, String> {
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
+    command.envs(environment.of_kubelet());
     command.envs(
         provider.env.iter().flatten().map(|Variable { name, value }| (name, value.as_deref().unwrap_or_default())),
     );
@@ -238,7 +277,8 @@ fn run(provider: &Provider, program: &Path, image: &str) -> Result<ProviderRespo
         let hint = provider
             .token_attributes
             .map_or("", |_| "; it gets no service account's token, so let the node's own identity read the image");
-        return Err(format!("it exited with {}{hint}", output.status));
+        let complaint = String::from_utf8_lossy(&output.stderr[output.stderr.len().saturating_sub(MAX_COMPLAINT)..]);
+        return Err(format!("it exited with {}: {}{hint}", output.status, complaint.trim()));
     }
     text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
 }
@@ -307,6 +347,14 @@ mod tests {
         ] {
             assert_eq!(matches_image(pattern, image), covers, "{pattern} {image}");
         }
+    }
+
+    #[test]
+    fn failure_has_the_end_of_standard_error() {
+        let args = ["-c", "seq 9999 >&2; echo throttled >&2; exit 1"].map(String::from);
+        let provider = Provider { args: Some(args.into()), ..Provider::default() };
+        let why = run(&provider, Path::new("/bin/sh"), &Environment::default(), "app").err().expect("it fails");
+        assert!(why.ends_with("throttled") && why.len() < 2 * MAX_COMPLAINT, "{why}");
     }
 
     #[test]

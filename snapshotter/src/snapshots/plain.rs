@@ -214,6 +214,10 @@ impl PlainImages {
         if lock(&self.unreachable).get(image.registry()).is_some_and(|(_, times)| *times > 1) {
             return Err(NotLazy::Unreachable);
         }
+        let daemons = self.daemons.clone();
+        if blocking(move || Ok(daemons.unrenewable())).await?.contains(image) {
+            return Err(NotLazy::Unrenewable);
+        }
         let began = Instant::now();
         let reason = |error: anyhow::Error| {
             if let Some(SourceError::Deadline { .. }) = error.downcast_ref() {

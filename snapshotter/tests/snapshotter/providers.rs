@@ -22,6 +22,13 @@ struct Node {
 
 impl Node {
     async fn start() -> Option<Self> {
+        let (mut fixture, registry, golden, image) = Self::pull(|config| config).await?;
+        let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
+        Some(Self { root, fixture, registry, _golden: golden })
+    }
+
+    /// Pulls with an edited configuration of the providers, and also returns the image's snapshot.
+    async fn pull(edit: fn(String) -> String) -> Option<(Fixture, Registry, Golden, String)> {
         let nydusd = fixture::nydusd()?;
         let golden = Golden::unpack();
         let registry = Registry::start(&golden.blobs());
@@ -37,10 +44,10 @@ impl Node {
         // Before the providers' configuration exists, as at the boot of a cloud's node.
         fixture.start().await;
         provide(&fixture, &registry, &format!("echo {}", password(1)));
+        fs::write(&config, edit(fs::read_to_string(&config).expect("read"))).expect("written");
         let image =
             pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &registry.image())]).await;
-        let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
-        Some(Self { root, fixture, registry, _golden: golden })
+        Some((fixture, registry, golden, image))
     }
 
     /// Revokes the first password. The provider then gives what `script` prints.
@@ -202,4 +209,19 @@ async fn stale_pull_secrets_do_not_fail_a_read_while_the_provider_lags() {
     node.rotate(&format!("echo >>runs; [ $(wc -l <runs) -gt 12 ] && echo {new} || echo {old}"));
     node.read_all().await;
     assert!(node.renewals() > 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_of_a_service_account_outlasts_its_password() {
+    let with_token = |config: String| config.replace(r#""name":"#, r#""tokenAttributes":{},"name":"#);
+    let Some((mut fixture, registry, golden, image)) = Node::pull(with_token).await else { return };
+    let client = nydusd::api::Client::new(fixture.root().join("socket/shared/api.sock"));
+    let is_complete = async || {
+        let directories = client.cache().await.unwrap_or_default().directories;
+        directories.iter().any(|directory| directory.complete.values().eq([&true]))
+    };
+    wait::until_async("the completion, without any container", is_complete).await.expect("in time");
+    registry.rotate(2);
+    let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
+    blocking(move || golden.compare(root.path())).await;
 }

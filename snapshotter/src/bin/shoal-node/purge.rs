@@ -65,7 +65,7 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
     let daemons = || {
         let is_daemon = |name: String| ["nydusd", "nydus-holder"].contains(&name.trim());
         let serves_root = |args: Vec<String>| args.iter().any(|arg| Path::new(arg).starts_with(root.join("socket")));
-        let mut all = service::processes()?;
+        let mut all = nydus_snapshotter::processes::all().context("reading /proc")?;
         all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(is_daemon));
         all.retain(|pid| service::arguments(*pid).is_ok_and(serves_root));
         anyhow::Ok(all)

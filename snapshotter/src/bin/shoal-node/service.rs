@@ -1,13 +1,13 @@
 //! Finds a program's process and systemd unit, and restarts it.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_host::input;
+use nydus_snapshotter::processes;
 
 /// containerd recovers every container before it answers, which takes minutes on a full node.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -29,10 +29,9 @@ impl Service {
     /// Prefers the process of `NAME.service` to any other of that name, and that to the unit's command.
     pub(crate) fn find(name: &str) -> Result<Option<Self>> {
         let unit = format!("{name}.service");
-        let is_named =
-            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim() == name);
+        let named = processes::named(&[name]).context("reading /proc")?;
         // A process that has exited since it was listed is skipped.
-        let mut found: Vec<Self> = processes()?.into_iter().filter(is_named).flat_map(Self::of_process).collect();
+        let mut found: Vec<Self> = named.into_iter().flat_map(Self::of_process).collect();
         if let Some(index) = found.iter().position(|service| service.unit.as_ref() == Some(&unit)) {
             return Ok(Some(found.swap_remove(index)));
         }
@@ -92,27 +91,16 @@ impl Service {
         self.flag(names).filter(|path| !path.is_empty()).map(|path| self.directory.join(path))
     }
 
-    /// Whether root has chosen its arguments. Any user can start a set-user-ID program.
+    /// Whether root has chosen its arguments.
     pub(crate) fn is_started_by_root(&self) -> Result<bool> {
         let Some(pid) = self.pid else { return Ok(true) };
-        let context = || format!("inspecting process {pid}");
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).with_context(context)?;
-        let mode = fs::metadata(format!("/proc/{pid}/exe")).with_context(context)?.mode();
-        Ok(status.lines().any(|line| line.starts_with("Uid:\t0\t")) && mode & nix::libc::S_ISUID == 0)
+        processes::is_started_by_root(pid).with_context(|| format!("inspecting process {pid}"))
     }
 
     /// Returns the unit, unless it is that of another program.
     pub(crate) fn own_unit(&self, name: &str) -> Option<&str> {
         self.unit.as_deref().filter(|unit| unit.contains(name) && has_systemd())
     }
-}
-
-/// Lists the processes of this PID namespace, without those of containers.
-pub(crate) fn processes() -> Result<Vec<i32>> {
-    let own = fs::read_link("/proc/self/ns/pid").context("reading /proc")?;
-    let all = fs::read_dir("/proc").context("reading /proc")?.flatten();
-    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|theirs| theirs == own)).collect())
 }
 
 pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {

@@ -31,6 +31,8 @@ pub enum NotLazy {
     LargeIndexes,
     #[error("nydusd has just failed to reach its registry")]
     Unreachable,
+    #[error("its credential provider takes a service account's token, so its password cannot be renewed")]
+    Unrenewable,
     #[error("{0}")]
     Failed(String),
 }

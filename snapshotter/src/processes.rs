@@ -1,0 +1,31 @@
+//! What `/proc` says about the node's other programs.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::{fs, io};
+
+/// Lists the processes of this PID namespace, without those of containers.
+pub fn all() -> io::Result<Vec<i32>> {
+    let own = fs::read_link("/proc/self/ns/pid")?;
+    let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|theirs| theirs == own)).collect())
+}
+
+/// Lists those with one of these names.
+pub fn named(names: &[&str]) -> io::Result<Vec<i32>> {
+    let mut found = all()?;
+    found.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| names.contains(&name.trim())));
+    Ok(found)
+}
+
+/// Whether root has chosen the arguments and the environment of a process. Any user can start a set-user-ID program.
+pub fn is_started_by_root(pid: i32) -> io::Result<bool> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let mode = fs::metadata(format!("/proc/{pid}/exe"))?.mode();
+    Ok(status.lines().any(|line| line.starts_with("Uid:\t0\t")) && mode & nix::libc::S_ISUID == 0)
+}
+
+/// Whether a process has this one's root directory. That of a pod with `hostPID` does not.
+pub(crate) fn has_same_root(pid: i32) -> io::Result<bool> {
+    let identity = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    Ok(identity(&format!("/proc/{pid}/root"))? == identity("/")?)
+}
