@@ -160,6 +160,9 @@ impl Snapshots {
                 return Err(self.supply(target, key, parent, labels, skipped).await);
             }
         }
+        if let Some(probe) = &probe {
+            probe.wait_at_prepare().await;
+        }
         if needs_admission {
             self.admit(&key, &parent, &ancestors).await?;
         }
@@ -237,8 +240,11 @@ impl Snapshots {
         check_not_empty("name", &name)?;
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
+        let refusals = self.inner.probes.conclude(&key).await;
         let record = self
-            .blocking(move |inner| inner.refuse_unreadable(&key).and_then(|()| inner.meta.commit(&name, &key, &labels)))
+            .blocking(move |inner| {
+                inner.refuse_unreadable(&key, &refusals).and_then(|()| inner.meta.commit(&name, &key, &labels))
+            })
             .await?;
         self.inner.daemons.containers_changed();
         if labels::content(&record.labels) == Content::Bootstrap {

@@ -18,6 +18,7 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 
 use crate::needs::{Need, met};
+use crate::process::{Process, free_port};
 
 const NAMES: &str = "DNS:localhost,DNS:registry.test,DNS:inner.test,DNS:registry.shoal.test,DNS:registry.example.com";
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
@@ -125,6 +126,17 @@ impl Authority {
             }
         });
         Ok(host)
+    }
+
+    /// Starts OpenSSL's server, which has algorithms that rustls lacks, and returns its `host:port`. It answers GET with a page.
+    pub fn openssl_server(&self, options: &str) -> Result<(Process, String)> {
+        let host = format!("127.0.0.1:{}", free_port()?);
+        let arguments = format!("s_server -www -accept {host} -cert server.pem -key server.key {options}");
+        let mut command = Command::new("openssl");
+        command.args(arguments.split(' ')).current_dir(&self.dir);
+        let mut server = Process::start("openssl", command, &self.file("server.log"))?;
+        server.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
+        Ok((server, host))
     }
 
     fn issue(&self, new_key: &str) -> Result<()> {

@@ -44,6 +44,8 @@ use alternatives::Alternatives;
 #[doc(hidden)]
 pub use alternatives::{Equivalent, EquivalentSource};
 pub use priority::Priority;
+#[doc(hidden)]
+pub use probe::Readability;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};
 use sources::Sources;

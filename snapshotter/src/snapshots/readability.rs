@@ -1,9 +1,12 @@
 //! Fails the pull of a Nydus image that nydusd could not read.
 //!
-//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap takes the results that are there, and waits for none.
+//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap takes the results that are there. Only a pull
+//! from a repository that has not been read yet waits, and only until one blob is found.
+
+mod history;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures::channel::mpsc;
@@ -12,8 +15,11 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::BlobId;
 use nydus_registry::http::Pools;
+use nydus_registry::registry::Reference;
+use nydus_registry::route::Readability;
 use nydus_registry::{RouteOptions, SourceError};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Inner, Result, Snapshots};
@@ -21,10 +27,13 @@ use crate::daemons::bootstrap;
 use crate::labels::{self, Content, Labels};
 use crate::meta::Record;
 use crate::status::SnapshotError;
+use history::{History, Wait};
 
 /// On a data layer that holds only the chunk table of an original layer: the digest of that.
 const ORIGINAL_LAYER: &str = "containerd.io/snapshot/nydus-ref";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after its start a probe is waited for, unless a host has failed. A dead route shows that sooner.
+const BRIEF_WAIT: Duration = Duration::from_secs(2);
 /// A pull without a further layer for this long was given up, and its results are outdated.
 const ABANDONED: Duration = Duration::from_secs(5);
 const CONCURRENT: usize = 4;
@@ -35,13 +44,17 @@ pub(super) struct Probes {
     growing: Mutex<HashMap<(String, String), (Instant, Probe)>>,
     /// By the key of the bootstrap's active snapshot.
     running: Mutex<HashMap<String, Probe>>,
+    history: Mutex<History>,
     pools: Pools,
 }
 
 /// Ends its requests when it is dropped.
 #[derive(Debug)]
 pub(super) struct Probe {
-    findings: Arc<Mutex<Findings>>,
+    image: Reference,
+    began: Instant,
+    wait: Wait,
+    findings: watch::Sender<Findings>,
     queue: mpsc::UnboundedSender<String>,
     _task: AbortOnDropHandle<()>,
 }
@@ -50,16 +63,41 @@ pub(super) struct Probe {
 struct Findings {
     /// The number of blobs that have not been found on this node.
     remote: usize,
-    failures: Vec<(BlobId, SourceError)>,
+    failures: Vec<Unreadable>,
+    has_readable: bool,
+    has_unknown: bool,
+    /// Whether any host has failed, although the next may not.
+    is_suspect: bool,
+    has_ended: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Unreadable {
+    blob: BlobId,
+    error: SourceError,
+    login_at: Option<String>,
 }
 
 impl Findings {
+    fn add(&mut self, blob: BlobId, found: Readability) {
+        match found {
+            Readability::Readable => self.has_readable = true,
+            Readability::Unknown => self.has_unknown = true,
+            Readability::Unreadable { error, login_at } => self.failures.push(Unreadable { blob, error, login_at }),
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        self.has_readable || self.has_ended
+    }
+
     /// Returns the failures that refuse the pull. In an outage, peers may have all that the containers read and yet not every blob.
-    fn refusals(&self) -> Vec<(BlobId, SourceError)> {
-        let have_all_failed = self.failures.len() == self.remote;
+    fn refusals(&self, is_overdue: bool) -> Vec<Unreadable> {
+        let have_all_failed =
+            self.failures.len() == self.remote || (is_overdue && !self.has_readable && !self.has_unknown);
         self.failures
             .iter()
-            .filter(|(_, error)| have_all_failed || error.is_missing() || error.is_denied())
+            .filter(|Unreadable { error, .. }| have_all_failed || error.is_missing() || error.is_denied())
             .cloned()
             .collect()
     }
@@ -68,9 +106,28 @@ impl Findings {
 impl Probe {
     fn add(&self, layer: &Labels) {
         let blob = layer.get(ORIGINAL_LAYER).map_or_else(|| labels::data_blob(layer), |digest| labels::hex_of(digest));
-        let mut findings = lock(&self.findings);
-        // The task has logged why it has ended.
-        findings.remote += usize::from(blob.is_some_and(|blob| self.queue.unbounded_send(blob).is_ok()));
+        self.findings.send_modify(|findings| {
+            // The task has logged why it has ended.
+            findings.remote += usize::from(blob.is_some_and(|blob| self.queue.unbounded_send(blob).is_ok()));
+        });
+    }
+
+    /// Waits for the outcome if the last probe of its registry has failed.
+    pub(super) async fn wait_at_prepare(&self) {
+        if self.wait == Wait::AtPrepare {
+            self.settle().await;
+        }
+    }
+
+    async fn settle(&self) {
+        let mut findings = self.findings.subscribe();
+        let is_news = |findings: &Findings| findings.is_settled() || findings.is_suspect;
+        let is_in_time = timeout_at((self.began + BRIEF_WAIT).into(), findings.wait_for(is_news)).await.is_ok();
+        if !is_in_time
+            || timeout_at((self.began + PROBE_TIMEOUT).into(), findings.wait_for(Findings::is_settled)).await.is_err()
+        {
+            tracing::debug!(image = %self.image, "a pull goes on before its probe has ended");
+        }
     }
 }
 
@@ -82,6 +139,20 @@ impl Probes {
     pub(super) fn take(&self, key: &str) -> Option<Probe> {
         lock(&self.running).remove(key)
     }
+
+    /// Ends the probe of a snapshot that is being committed, and returns the failures that refuse the pull.
+    pub(super) async fn conclude(&self, key: &str) -> Vec<Unreadable> {
+        let Some(probe) = self.take(key) else { return Vec::new() };
+        if probe.wait == Wait::AtCommit {
+            probe.settle().await;
+        }
+        let findings = probe.findings.borrow();
+        let refusals = findings.refusals(probe.began.elapsed() >= PROBE_TIMEOUT);
+        if !refusals.is_empty() || (probe.wait != Wait::Never && findings.remote > 0) {
+            lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
+        }
+        refusals
+    }
 }
 
 impl Snapshots {
@@ -89,8 +160,8 @@ impl Snapshots {
     pub(super) fn probe(&self, labels: &Labels, ancestors: &[Record]) -> Option<Probe> {
         let content = labels::content(labels);
         let is_wanted = matches!(content, Content::Data | Content::Bootstrap) && self.inner.daemons.reads_registries();
-        let image = labels::reference(labels).filter(|_| is_wanted)?.to_string();
-        let key = |layer: &Labels| Some((image.clone(), layer.get(labels::TARGET)?.clone()));
+        let image = labels::reference(labels).filter(|_| is_wanted)?;
+        let key = |layer: &Labels| Some((image.to_string(), layer.get(labels::TARGET)?.clone()));
         let own_key = key(labels)?;
         let mut growing = lock(&self.inner.probes.growing);
         growing.retain(|_, (extended, _)| extended.elapsed() < ABANDONED);
@@ -105,23 +176,27 @@ impl Snapshots {
         None
     }
 
-    fn start_probe(&self, image: String, labels: &Labels, ancestors: &[Record]) -> Probe {
+    fn start_probe(&self, image: Reference, labels: &Labels, ancestors: &[Record]) -> Probe {
         let (queue, blobs) = mpsc::unbounded();
-        let findings = Arc::<Mutex<Findings>>::default();
+        let findings = watch::Sender::<Findings>::default();
         let probing = self.clone().probe_blobs(labels.clone(), blobs, findings.clone());
+        let name = image.to_string();
+        let ended = findings.clone();
         let task = tokio::spawn(async move {
             match probing.await {
-                Ok(()) => tracing::debug!(image, "blobs probed"),
+                Ok(()) => tracing::debug!(image = name, "blobs probed"),
                 Err(error) => {
                     tracing::warn!(
-                        image,
+                        image = name,
                         error = text::report(&*error),
                         "cannot test whether nydusd can read an image"
                     );
                 }
             }
+            ended.send_modify(|findings| findings.has_ended = true);
         });
-        let probe = Probe { findings, queue, _task: AbortOnDropHandle::new(task) };
+        let wait = lock(&self.inner.probes.history).wait_for(&image);
+        let probe = Probe { image, began: Instant::now(), wait, findings, queue, _task: AbortOnDropHandle::new(task) };
         ancestors.iter().for_each(|layer| probe.add(&layer.labels));
         probe
     }
@@ -130,7 +205,7 @@ impl Snapshots {
         self,
         labels: Labels,
         blobs: mpsc::UnboundedReceiver<String>,
-        findings: Arc<Mutex<Findings>>,
+        findings: watch::Sender<Findings>,
     ) -> anyhow::Result<()> {
         let options =
             RouteOptions { deadline: PROBE_TIMEOUT, pools: self.inner.probes.pools.clone(), ..RouteOptions::default() };
@@ -138,13 +213,12 @@ impl Snapshots {
         let probe = |digest: String| async {
             let blob: BlobId = digest.parse()?;
             if self.blocking(move |inner| inner.remote_blobs([digest].into())).await?.is_empty() {
-                lock(&findings).remote -= 1;
+                findings.send_modify(|findings| findings.remote -= 1);
                 return Ok(());
             }
             let route = route.get_or_try_init(|| self.inner.daemons.route_for_pull(&labels, options.clone())).await?;
-            if let Some(error) = route.definite_failure(&blob).await {
-                lock(&findings).failures.push((blob, error));
-            }
+            let found = route.probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true)).await;
+            findings.send_modify(|findings| findings.add(blob, found));
             Ok(())
         };
         blobs.map(Ok).try_for_each_concurrent(CONCURRENT, probe).await
@@ -161,9 +235,7 @@ impl Inner {
     }
 
     /// Fails if the active snapshot `key` has a bootstrap whose data is known to be out of reach. Blocks.
-    pub(super) fn refuse_unreadable(&self, key: &str) -> Result<()> {
-        let Some(probe) = self.probes.take(key) else { return Ok(()) };
-        let refusals = lock(&probe.findings).refusals();
+    pub(super) fn refuse_unreadable(&self, key: &str, refusals: &[Unreadable]) -> Result<()> {
         if refusals.is_empty() {
             return Ok(());
         }
@@ -171,11 +243,16 @@ impl Inner {
         // A layer whose files are all hidden is never read. The mount reports a damaged bootstrap.
         let used = bootstrap::find(&self.layout.upper(record.id)).ok().and_then(|found| found.blobs);
         let needed = self.remote_blobs(used.into_iter().flatten().collect())?;
-        let Some((_, error)) = refusals.iter().find(|(blob, _)| needed.contains(blob.as_str())) else { return Ok(()) };
-        let fix = if error.is_denied() {
-            "; containerd does not pass its credential on: run `shoal-node install --kubelet` for pull secrets, or `docker login` as root"
-        } else {
-            ""
+        let refusal = refusals.iter().find(|refusal| needed.contains(refusal.blob.as_str()));
+        let Some(Unreadable { error, login_at, .. }) = refusal else { return Ok(()) };
+        let fix = match login_at {
+            Some(host) => &format!(
+                "; it redirects to {host}, where no pull secret follows: name the image by that host, or run `docker login {host}` as root"
+            ),
+            None if error.is_denied() => {
+                "; containerd does not pass its credential on: run `shoal-node install --kubelet` for pull secrets, or `docker login` as root"
+            }
+            None => "",
         };
         Err(SnapshotError::Image(format!(
             "nydusd cannot read this image, so its containers would get I/O errors: {error}{fix}"

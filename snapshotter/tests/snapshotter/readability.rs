@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::{ANY, MockRegistry, Mode};
 use nydus_test_support::wait;
 use serde_json::json;
@@ -60,4 +61,39 @@ async fn pull_fails_only_if_every_source_has_definitely_failed() {
         fs::write(cache.join(format!("{blob}.blob.data")), "cached").expect("written");
     }
     assert_eq!(pull(fixture, &golden, &host).await, None, "it is cached");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fast_pull_waits_to_be_refused_with_the_fix() {
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let Some(authority) = Authority::temporary() else { return };
+    let golden = Golden::unpack();
+    let (_server, only_cbc) = authority.openssl_server("-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA").expect("started");
+    let [gateway, behind, mirror] = [(); 3].map(|()| MockRegistry::with_files("app", &golden.blobs()).expect("read"));
+    gateway.set(Mode::Redirect(behind.url()));
+    behind.ask_for_password();
+    behind.only(ANY, "Basic dTpw");
+    let login = format!("docker login {}", behind.host);
+    for (scheme, host, fix) in [("https", &only_cbc, "AES-GCM"), ("http", &gateway.host, &login)] {
+        let backend = json!({"type": "registry", "config": {"scheme": scheme, "mirrors": [{"host": mirror.url()}]}});
+        let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
+        let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
+        let image = format!("{host}/app:1");
+        let pulled = [
+            ("containerd.io/snapshot/cri.image-ref", image.as_str()),
+            ("containerd.io/snapshot/pullusername", "u"),
+            ("containerd.io/snapshot/pullsecret", "p"),
+        ];
+        mirror.set(Mode::Stall);
+        let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
+        let fail_late = async {
+            // Time is the subject: the commit arrives before the probe can end.
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            mirror.set(Mode::Down);
+        };
+        let (outcome, ()) = tokio::join!(fixture.commit("top", &key, labels), fail_late);
+        let refusal = outcome.expect_err("nydusd cannot read it");
+        assert!(refusal.message().contains(fix), "{refusal}");
+    }
+    assert!(behind.requests().iter().all(|request| request.header("authorization").is_empty()));
 }

@@ -74,8 +74,14 @@ pub enum HttpError {
 
 /// The reason reported for a host without TLS.
 const PLAIN: &str = "it answered the TLS handshake in plain text";
+/// The reason reported for a host that refuses what the handshake offers.
+const TLS_MISMATCH: &str = "it refused the TLS handshake";
 
 impl HttpError {
+    pub(crate) fn is_tls_mismatch(&self) -> bool {
+        matches!(self, Self::Connect { reason, .. } if reason == TLS_MISMATCH)
+    }
+
     /// Returns whether the host answered a TLS handshake in plain text. A retry cannot help.
     pub fn is_without_tls(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == PLAIN)
@@ -100,8 +106,12 @@ fn through(proxy: &Option<String>) -> String {
 
 /// Returns the cause of a connect error.
 pub(super) fn connect_reason(error: &(dyn std::error::Error + 'static)) -> String {
+    use rustls::AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     match tls(error) {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => PLAIN.to_owned(),
+        Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion)) => {
+            TLS_MISMATCH.to_owned()
+        }
         _ => root_cause(error),
     }
 }

@@ -18,7 +18,7 @@ use super::head::retry_after;
 use super::login::{Login, is_denial};
 use super::token::{MARK, TokenKey};
 use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, secret};
-use crate::http::{is_loopback, loggable};
+use crate::http::{authority, is_loopback, loggable};
 
 /// Bytes of an error response's body that are kept for the message.
 pub(super) const MAX_ERROR_BODY: usize = 2048;
@@ -142,6 +142,9 @@ impl Client {
                 Err(error) => is_denial(error),
             };
             if !(is_denied && may_renew && Box::pin(self.renew(&login, sent)).await) {
+                if !login.is_own() {
+                    *lock(&self.0.logins.denier) = is_denied.then(|| authority(&call.url));
+                }
                 return outcome;
             }
             may_renew = false;

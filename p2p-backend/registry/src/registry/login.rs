@@ -29,6 +29,8 @@ pub(super) struct Logins {
     lookup: OnceLock<Lookup>,
     renewal: tokio::sync::Mutex<Renewal>,
     others: Mutex<HashMap<Origin, Arc<OtherHost>>>,
+    /// The other host that has denied the last request to any of them.
+    pub(super) denier: Mutex<Option<String>>,
 }
 
 /// When a credential was last looked up, and when that last gave another one.
@@ -79,6 +81,11 @@ impl Client {
         F: Future<Output = Option<Credential>> + Send + 'static,
     {
         self.0.logins.lookup.get_or_init(|| Box::new(move |host| Box::pin(lookup(host))));
+    }
+
+    /// Returns the host to which this one has redirected last, if that has denied the request.
+    pub(crate) fn denied_elsewhere(&self) -> Option<String> {
+        lock(&self.0.logins.denier).clone()
     }
 
     pub(super) fn login_at(&self, url: &Url) -> Login<'_> {

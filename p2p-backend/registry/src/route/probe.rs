@@ -1,58 +1,135 @@
 //! Finds out in one round whether reads of a blob are bound to fail.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use http::StatusCode;
 use nydus_rafs::BlobId;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::source::{RetryAction, SourceRequest};
 use super::sources::Sources;
-use super::{Avoid, Backend, Priority, Route, SourceError, Urgency};
+use super::{Backend, Route, SourceError, Urgency};
 use crate::error::Failure;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
+/// The hosts are asked too when the mirrors, which try the same hosts, have not answered for this long.
+const HEDGE: Duration = Duration::from_secs(1);
+
+/// What a probe has found out about a blob.
+#[derive(Debug)]
+pub enum Readability {
+    /// A source has it.
+    Readable,
+    /// A slow or overloaded source may yet serve it.
+    Unknown,
+    /// Every source refuses it or cannot be connected to.
+    Unreadable {
+        /// The cause.
+        error: SourceError,
+        /// The host behind a redirect that demands a login of its own.
+        login_at: Option<String>,
+    },
+}
+
+/// How all hosts have failed.
+#[derive(Default)]
+struct Refusals {
+    failures: Vec<Failure>,
+    hiding: Vec<Arc<str>>,
+    login_at: Option<String>,
+}
+
 impl Route {
-    /// Returns the cause if every source refuses `blob` or cannot be connected to. A slow or overloaded source may yet serve it.
+    /// Asks each source for `blob`. `on_failure` is called as soon as one host has definitely failed.
     #[doc(hidden)]
-    pub async fn definite_failure(&self, blob: &BlobId) -> Option<SourceError> {
-        let Backend::Remote(sources) = &self.0.backend else { return None };
+    pub async fn probe(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Readability {
+        let Backend::Remote(sources) = &self.0.backend else { return Readability::Unknown };
         let began = Instant::now();
         let deadline = began + self.0.options.deadline;
         loop {
             let credentials = sources.credentials_seen();
-            let failure = timeout_at(deadline, sources.definite_failure(blob)).await.ok()??;
-            if matches!(failure, Failure::Denied(_)) && sources.has_newer_credential(credentials, deadline).await {
+            let Refusals { failures, hiding, login_at } =
+                match timeout_at(deadline, sources.refusals(blob, on_failure)).await {
+                    Ok(Ok(refusals)) => refusals,
+                    Ok(Err(other)) => return other,
+                    Err(_) => return Readability::Unknown,
+                };
+            let Some(failure) = failures.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
+            else {
+                return Readability::Unknown;
+            };
+            // No credential of the image follows a redirect.
+            let may_renew = matches!(failure, Failure::Denied(_)) && login_at.is_none();
+            if (may_renew && sources.has_newer_credential(credentials, deadline).await)
+                || sources.uncover(blob, &hiding, credentials, deadline).await
+            {
                 continue;
             }
             // A renewal that has run out of time may yet succeed.
-            let is_in_time = Instant::now() < deadline;
-            return is_in_time.then(|| failure.into_error(sources.kind, self.place(), blob.clone(), began.elapsed()));
+            if Instant::now() >= deadline {
+                return Readability::Unknown;
+            }
+            let error = failure.into_error(sources.kind, self.place(), blob.clone(), began.elapsed());
+            return Readability::Unreadable { error, login_at };
         }
     }
 }
 
 impl Sources {
-    async fn definite_failure(&self, blob: &BlobId) -> Option<Failure> {
-        // Only a read follows the redirect to a registry's storage, but a mirror would fetch a whole piece for it.
-        let read =
-            SourceRequest::Bytes { range: 0..1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} };
-        let mut failures = Vec::new();
+    /// Ends early, with an error, at a source that has not definitely failed.
+    async fn refusals(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
+        let mirrors_failed = Notify::new();
+        let mirrors = async { self.probe_mirrors(blob).await.inspect(|()| mirrors_failed.notify_one()) };
+        let hosts = async {
+            let _late = timeout(HEDGE, mirrors_failed.notified()).await;
+            self.probe_hosts(blob, on_failure).await
+        };
+        tokio::try_join!(mirrors, hosts).map(|((), refusals)| refusals)
+    }
+
+    async fn probe_mirrors(&self, blob: &BlobId) -> Result<(), Readability> {
         for source in self.all() {
-            let request = if source.is_mirror() { &SourceRequest::Size } else { &read };
-            let error = source.send(&self.repository, blob, request).await.err()?;
-            let is_unreachable = matches!(error, RegistryError::Http(HttpError::Connect { slow: false, .. }));
             if source.last {
-                match source.classify(&error, Urgency::Demand) {
-                    RetryAction::Stop(failure) => failures.push(failure(error)),
-                    _ if is_unreachable => failures.push(Failure::Unavailable(error)),
-                    // Behind a site's mirror, a closed network drops the packets for the registry.
-                    _ if !failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
-                    RetryAction::Retry | RetryAction::RetryBriefly => return None,
-                }
-            } else if !is_unreachable && error.status().is_none_or(|status| status == StatusCode::TOO_MANY_REQUESTS) {
-                return None;
+                continue;
+            }
+            let error =
+                source.send(&self.repository, blob, &SourceRequest::Size).await.err().ok_or(Readability::Readable)?;
+            if !is_unreachable(&error) && error.status().is_none_or(|status| status == StatusCode::TOO_MANY_REQUESTS) {
+                return Err(Readability::Unknown);
             }
         }
-        failures.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
+        Ok(())
     }
+
+    async fn probe_hosts(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
+        let mut found = Refusals::default();
+        for source in self.all() {
+            if !source.last {
+                continue;
+            }
+            // A mirror would fetch a whole piece for a read.
+            let request = if source.is_mirror() { SourceRequest::Size } else { SourceRequest::first_byte() };
+            let error = source.send(&self.repository, blob, &request).await.err().ok_or(Readability::Readable)?;
+            if source.may_hide(&error) {
+                found.hiding.push(Arc::clone(source.name()));
+            }
+            found.login_at = found.login_at.or(source.client.denied_elsewhere());
+            match source.classify(&error, Urgency::Demand) {
+                RetryAction::Stop(failure) => found.failures.push(failure(error)),
+                _ if is_unreachable(&error) => found.failures.push(Failure::Unavailable(error)),
+                // Behind a site's mirror, a closed network drops the packets for the registry.
+                _ if !found.failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
+                RetryAction::Retry | RetryAction::RetryBriefly => return Err(Readability::Unknown),
+            }
+            on_failure();
+        }
+        Ok(found)
+    }
+}
+
+fn is_unreachable(error: &RegistryError) -> bool {
+    matches!(error, RegistryError::Http(HttpError::Connect { slow: false, .. }))
 }
