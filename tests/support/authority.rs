@@ -52,15 +52,18 @@ impl Authority {
             format!("subjectAltName=IP:{address},{NAMES}\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n");
         std::fs::write(dir.join("names"), names)?;
         let authority = Self { dir: dir.to_owned(), _temporary: None };
-        authority
-            .openssl(&format!("req -x509 {NEW_KEY} -keyout ca.key -out ca.pem -days 2 -subj /CN=shoal-authority"))?;
-        authority.issue(NEW_KEY)?;
+        authority.issue_all(NEW_KEY)?;
         Ok(authority)
     }
 
     /// Replaces the server's key by one of RSA, which is slow to generate.
     pub fn reissue_with_rsa(&self) -> Result<()> {
         self.issue("-newkey rsa:2048 -nodes")
+    }
+
+    /// Replaces the keys of the CA and the server by ones on this curve.
+    pub fn reissue_on(&self, curve: &str) -> Result<()> {
+        self.issue_all(&NEW_KEY.replace("prime256v1", curve))
     }
 
     /// Returns the path of one of its files.
@@ -137,6 +140,11 @@ impl Authority {
         let mut server = Process::start("openssl", command, &self.file("server.log"))?;
         server.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
         Ok((server, host))
+    }
+
+    fn issue_all(&self, new_key: &str) -> Result<()> {
+        self.openssl(&format!("req -x509 {new_key} -keyout ca.key -out ca.pem -days 2 -subj /CN=shoal-authority"))?;
+        self.issue(new_key)
     }
 
     fn issue(&self, new_key: &str) -> Result<()> {

@@ -16,6 +16,7 @@
 mod authorities;
 mod body;
 mod certificates;
+mod curves;
 mod environment;
 mod error;
 mod lanes;

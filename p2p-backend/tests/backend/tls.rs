@@ -3,6 +3,7 @@
 use nydus_backend::Credential;
 use nydus_backend::http::{HttpError, Tls};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::http::{CertificateFile, Certificates, Pools};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::digest;
 
@@ -56,4 +57,32 @@ async fn plain_loopback_registry_is_detected() {
     let go = Server::start(|_| Reply::new(400).body("Client sent an HTTP request to an HTTPS server.\n")).await;
     assert!(read(&go.host(), options(Scheme::Auto, Tls::default())).await.is_err());
     assert_eq!(go.count("/blobs/"), 0);
+}
+
+#[tokio::test]
+async fn p521_and_sha512_work_for_ca_server_and_client() {
+    let Some(authority) = Authority::temporary() else { return };
+    for (curve, flags) in [
+        ("P-521", "-tls1_3 -groups P-521"),
+        ("P-521", "-tls1_2"),
+        ("P-384", "-tls1_2 -sigalgs ECDSA+SHA512 -client_sigalgs ECDSA+SHA384"),
+        ("P-256", "-tls1_2 -sigalgs ECDSA+SHA512 -client_sigalgs ECDSA+SHA256"),
+    ] {
+        authority.reissue_on(curve).unwrap();
+        let flags = format!("{flags} -Verify 1 -verify_return_error -CAfile ca.pem");
+        let (_server, host) = authority.openssl_server(&flags).unwrap();
+        let mut certificates = Certificates::default();
+        certificates.add(&CertificateFile::Client([authority.ca(), authority.file("ca.key")])).unwrap();
+        let ping = async || {
+            let pools = Pools::default().with(certificates.clone());
+            Client::new(&host, ClientOptions { pools, ..options(Scheme::Https, trusting(&authority)) })
+                .unwrap()
+                .ping()
+                .await
+        };
+        ping().await.expect(&flags);
+        // A CA of the same name, whose key has not signed the server's certificate.
+        authority.reissue_on(curve).unwrap();
+        assert!(matches!(ping().await, Err(RegistryError::Http(HttpError::Untrusted { .. }))), "{flags}");
+    }
 }

@@ -54,8 +54,7 @@ pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
 
 /// Returns a TLS client configuration that trusts the system's CAs and `own`.
 pub(super) fn config(own: RootCertStore, skip_verify: bool) -> Result<ClientConfig, Error> {
-    let provider = CryptoProvider::get_default().cloned();
-    let provider = provider.ok_or_else(|| Error::General("no TLS crypto provider is installed".to_owned()))?;
+    let provider = Arc::clone(&super::curves::PROVIDER);
     let authorities = Authorities { own, skip_verify, provider: Arc::clone(&provider), loaded: OnceLock::new() };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

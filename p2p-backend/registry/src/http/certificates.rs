@@ -104,8 +104,8 @@ fn chain(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 
 fn client(pem: &str) -> Result<Arc<CertifiedKey>, String> {
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "it has no PEM key without a passphrase")?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key)
-        .map_err(|_| "its key is not supported: use RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")?;
+    let key = super::curves::signing_key(&key)
+        .ok_or("its key is not supported: use RSA of 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519")?;
     Ok(Arc::new(CertifiedKey::new(chain(pem)?, key)))
 }
 
