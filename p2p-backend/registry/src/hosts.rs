@@ -11,6 +11,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+pub(crate) use followed::recent;
 pub use followed::{FILE, follow, of_node};
 
 use crate::http::{Certificates, is_loopback};

@@ -106,7 +106,7 @@ impl Sources {
     /// Returns all sources in their order. They are opened anew if the node's hosts of the registry have changed.
     pub(super) fn all(&self) -> Vec<Arc<Source>> {
         let mut current = lock(&self.current);
-        if let Some(table) = hosts::of_node().filter(|_| self.kind == BackendKind::Registry) {
+        if let Some(table) = hosts::recent().filter(|_| self.kind == BackendKind::Registry) {
             let is_same = current.table.replace(table.clone()).is_some_and(|before| {
                 Arc::ptr_eq(&before, &table)
                     || (before.of(&self.host) == table.of(&self.host) && before.accounts == table.accounts)
