@@ -160,6 +160,8 @@ async fn dockers_folder_serves_nydusify_and_reads_but_not_the_mirror() -> Result
     site.push("app").await?;
     let [source, target] = [name, &site.registry.host].map(|host| format!("{host}/app:plain"));
     let mut copy = nydusify("copy", &source, &format!("{target}-copy"), &site.scratch.path().join("work"))?;
+    let refusal = format!("{:#}", run(&mut copy).err().context("its CA is not trusted")?);
+    assert!(refusal.contains("--cert-dir"), "{refusal}");
     run(copy.arg("--cert-dir").arg(&folder))?;
     site.mount(name, "app").await?;
     site.read("app", 0)?;

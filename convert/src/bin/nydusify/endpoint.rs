@@ -13,7 +13,7 @@ use nydus_host::private;
 use nydus_host::sync::lock;
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
-use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
+use nydus_registry::http::{HttpError, Pools, Proxy, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
 /// Connection pools shared by all endpoints.
@@ -112,7 +112,7 @@ impl Endpoint {
         if self.archive.is_some() { format!("{name}-archive") } else { name.to_owned() }
     }
 
-    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry.
+    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry, or says how to trust a certificate.
     pub(crate) fn auth_hint(&self, error: &anyhow::Error) -> Option<String> {
         if self.archive.is_some() {
             return None;
@@ -122,6 +122,9 @@ impl Endpoint {
             _ => cause.downcast_ref::<RegistryError>().cloned(),
         };
         let error = error.chain().find_map(found)?;
+        if let RegistryError::Http(HttpError::Untrusted { host, .. }) = &error {
+            return Some(format!("to trust {host}, name a folder with its CA as ca.crt with --cert-dir"));
+        }
         if !matches!(error.status()?.as_u16(), 401 | 403) {
             return None;
         }
