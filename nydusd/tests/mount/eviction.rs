@@ -164,7 +164,9 @@ fn released_cache_is_evicted_and_rolled_back() {
     registry.restart().unwrap();
     wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     stop(daemon);
-    let (_daemon, before) = (sandbox.start_as(Command::new(&released), &bootstrap, &config), registry.lengths().len());
+    // Its prefetch may begin before the start returns.
+    let before = registry.lengths().len();
+    let _daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);
     check(&sandbox.mnt());
     let fetched: usize = registry.lengths()[before..].iter().sum();
     assert!((4 << 20..8 << 20).contains(&fetched), "what was kept is used: {fetched}");
