@@ -34,6 +34,8 @@ const ORIGINAL_LAYER: &str = "containerd.io/snapshot/nydus-ref";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after its start a probe is waited for, unless a host has failed. A dead route shows that sooner.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
+/// containerd locks its database during a commit. This covers one connection that times out.
+const COMMIT_WAIT: Duration = Duration::from_secs(4);
 /// A pull without a further layer for this long was given up, and its results are outdated.
 const ABANDONED: Duration = Duration::from_secs(5);
 const CONCURRENT: usize = 4;
@@ -115,16 +117,16 @@ impl Probe {
     /// Waits for the outcome if the last probe of its registry has failed.
     pub(super) async fn wait_at_prepare(&self) {
         if self.wait == Wait::AtPrepare {
-            self.settle().await;
+            self.settle(PROBE_TIMEOUT).await;
         }
     }
 
-    async fn settle(&self) {
+    async fn settle(&self, limit: Duration) {
         let mut findings = self.findings.subscribe();
         let is_news = |findings: &Findings| findings.is_settled() || findings.is_suspect;
         let is_in_time = timeout_at((self.began + BRIEF_WAIT).into(), findings.wait_for(is_news)).await.is_ok();
         if !is_in_time
-            || timeout_at((self.began + PROBE_TIMEOUT).into(), findings.wait_for(Findings::is_settled)).await.is_err()
+            || timeout_at((self.began + limit).into(), findings.wait_for(Findings::is_settled)).await.is_err()
         {
             tracing::debug!(image = %self.image, "a pull goes on before its probe has ended");
         }
@@ -144,10 +146,11 @@ impl Probes {
     pub(super) async fn conclude(&self, key: &str) -> Vec<Unreadable> {
         let Some(probe) = self.take(key) else { return Vec::new() };
         if probe.wait == Wait::AtCommit {
-            probe.settle().await;
+            probe.settle(COMMIT_WAIT).await;
         }
         let findings = probe.findings.borrow();
-        let refusals = findings.refusals(probe.began.elapsed() >= PROBE_TIMEOUT);
+        let limit = if probe.wait == Wait::AtCommit { COMMIT_WAIT } else { PROBE_TIMEOUT };
+        let refusals = findings.refusals(probe.began.elapsed() >= limit);
         if !refusals.is_empty() || (probe.wait != Wait::Never && findings.remote > 0) {
             lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
         }
