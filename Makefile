@@ -17,7 +17,7 @@ help:
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
-	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
+	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (hours; ONLY=PART selects)'
 	@echo 'make check     format, lints, documents, licenses, each crate alone, and the released API'
 	@echo 'make build     release binaries in $(TARGET)/release'
 	@echo 'make deb       Debian package in $(TARGET)/dist'

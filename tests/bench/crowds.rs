@@ -12,6 +12,7 @@
 
 mod round;
 mod row;
+pub(crate) mod uneven;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,8 +44,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     if other.is_none() && rows.extract_if(.., |row| row.kind == Kind::Mixed).count() > 0 {
         skip_optional("OTHER_PROGRAMS for +mixed");
     }
-    let mebibytes = std::env::var("MIB").map_or(Some(32), |text| text.parse().ok());
-    let mebibytes: usize = mebibytes.filter(|size| (1..=4096).contains(size)).context("`MIB` must be 1 to 4096")?;
+    let mebibytes = env_number("MIB", 32)?;
     let scratch = Scratch::new("crowds")?;
     let image = env_dir("IMAGE_DIR")?.unwrap_or_else(|| scratch.path().to_owned());
     let bootstrap = image.join("bootstrap");
@@ -96,6 +96,11 @@ fn env_dir(variable: &str) -> Result<Option<PathBuf>> {
     std::env::var_os(variable).map(std::path::absolute).transpose().with_context(|| format!("reading `{variable}`"))
 }
 
+fn env_number(variable: &str, default: usize) -> Result<usize> {
+    let number = std::env::var(variable).map_or(Some(default), |text| text.parse().ok());
+    number.filter(|number| (1..=4096).contains(number)).with_context(|| format!("`{variable}` must be 1 to 4096"))
+}
+
 fn second_zone(nodes: usize) -> Vec<usize> {
     (nodes / 2..nodes).collect()
 }
@@ -144,8 +149,11 @@ fn print(name: &str, limit: Option<f64>, rounds: &[Round], other: Option<&[Round
 
 fn means(rounds: &[Round], counts: fn(&Round) -> &BTreeMap<String, u64>) -> String {
     let mut sums = BTreeMap::<&str, u64>::new();
-    // `alone` is a second name of `registry_fallback`.
-    for (label, count) in rounds.iter().flat_map(counts).filter(|(label, count)| **count > 0 && *label != "alone") {
+    // Among incidents, `alone` is a second name of `registry_fallback`.
+    let has_alias = rounds.iter().any(|round| counts(round).contains_key("registry_fallback"));
+    for (label, count) in
+        rounds.iter().flat_map(counts).filter(|(label, count)| **count > 0 && !(has_alias && *label == "alone"))
+    {
         *sums.entry(label).or_default() += count;
     }
     let mean = |(label, sum): (&str, u64)| format!("{label} {:.1}", sum as f64 / rounds.len() as f64);

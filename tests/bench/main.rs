@@ -5,7 +5,7 @@
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,six,preheat,plain,bulk,cold,warm,conversion,swarm,crowds,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,six,preheat,plain,bulk,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
@@ -75,7 +75,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 17] = [
+    const PARTS: [&str; 18] = [
         "starts",
         "six",
         "preheat",
@@ -86,6 +86,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         "conversion",
         "swarm",
         "crowds",
+        "uneven",
         "sources",
         "models",
         "many_blobs",
@@ -108,6 +109,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     if parts.contains(&"crowds") {
         crowds::run(fixture::rounds()?, &interrupted).await?;
+    }
+    if parts.contains(&"uneven") {
+        crowds::uneven::run(fixture::rounds()?, &interrupted)?;
     }
     if parts.contains(&"preheat") {
         preheat::run(fixture::rounds()?).await?;

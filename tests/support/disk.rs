@@ -59,6 +59,12 @@ impl Disk {
         Ok(path)
     }
 
+    /// Blocks every write until the result is dropped. A blocked process cannot be killed before that.
+    pub fn freeze(&self) -> Result<Frozen<'_>> {
+        run(Command::new("fsfreeze").arg("--freeze").arg(&self.at))?;
+        Ok(Frozen(self))
+    }
+
     /// Triggers a file system error, which makes the disk read-only.
     pub fn find_error(&self) -> Result<()> {
         let source = run(Command::new("findmnt").args(["-n", "-o", "SOURCE", "-M"]).arg(&self.at))?;
@@ -76,10 +82,9 @@ impl Disk {
     /// be inconsistent with the old end.
     pub fn hide_all_behind(&mut self, mib: u64) -> Result<()> {
         let before = tempfile::NamedTempFile::new()?;
-        run(Command::new("fsfreeze").arg("--freeze").arg(&self.at))?;
-        let copied = std::fs::copy(self.image.path(), before.path());
-        run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.at))?;
-        copied?;
+        let frozen = self.freeze()?;
+        std::fs::copy(self.image.path(), before.path())?;
+        drop(frozen);
         self.lost = Some(before);
         self.lose_all_behind(mib)
     }
@@ -128,6 +133,19 @@ impl Drop for Disk {
     fn drop(&mut self) {
         // Fails if the owner has already unmounted the whole directory tree.
         let _ = umount2(&self.at, MntFlags::MNT_DETACH);
+    }
+}
+
+/// A disk whose writes hang.
+#[derive(Debug)]
+pub struct Frozen<'d>(&'d Disk);
+
+impl Drop for Frozen<'_> {
+    #[expect(clippy::print_stdout, reason = "the test runner shows it")]
+    fn drop(&mut self) {
+        if let Err(error) = run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.at)) {
+            println!("the disk stays frozen: {error:#}");
+        }
     }
 }
 

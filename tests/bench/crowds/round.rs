@@ -82,7 +82,11 @@ impl Round {
     }
 
     /// Runs `work`, which returns the readers' seconds; returns what `nodes` counted and what the registry sent meanwhile.
-    fn counting(crowd: &Crowd, nodes: &[usize], work: impl FnOnce() -> Result<Vec<f64>>) -> Result<(Self, Vec<Sent>)> {
+    pub(super) fn counting(
+        crowd: &Crowd,
+        nodes: &[usize],
+        work: impl FnOnce() -> Result<Vec<f64>>,
+    ) -> Result<(Self, Vec<Sent>)> {
         const NAMES: [&str; 2] = ["nydus_p2p_registry_pieces_total", "nydus_p2p_swarm_decisions_total"];
         let before = NAMES.map(|name| crowd.counters(nodes, name));
         let seconds = work()?;
@@ -105,7 +109,7 @@ impl Round {
     }
 }
 
-fn total<'s>(sent: impl IntoIterator<Item = &'s Sent>) -> usize {
+pub(super) fn total<'s>(sent: impl IntoIterator<Item = &'s Sent>) -> usize {
     sent.into_iter().map(|sent| sent.length).sum()
 }
 

@@ -24,6 +24,8 @@ use crate::scratch::Scratch;
 
 /// The size of a piece.
 pub const PIECE: usize = 1 << 20;
+/// The nodes through which all join.
+pub const SEEDS: [usize; 2] = [0, 1];
 /// In clusters up to this size every member can be a home node immediately; in larger ones, after [`HOME_ELIGIBLE_AFTER`].
 const MAX_IMMEDIATE_HOMES: usize = 8;
 /// The scheduler's 5 s, and one more for all views to agree.
@@ -45,6 +47,17 @@ pub struct Blob {
     pub digest: String,
     /// Its content.
     pub bytes: Bytes,
+}
+
+/// Where a node reads a blob.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// At its mirror.
+    Mirror,
+    /// At its mirror, which is told to ask no peer.
+    NoPeer,
+    /// At the registry.
+    Direct,
 }
 
 /// The duration of a read.
@@ -72,13 +85,18 @@ pub struct Crowd {
 impl Crowd {
     /// Starts the nodes, and waits until they form a cluster.
     pub fn start(members: Vec<Member>) -> Result<Self> {
-        let (scratch, net) = (Scratch::new("crowd")?, VirtualNet::new(members.len())?);
-        net.pin_neighbors()?;
-
-        let mirrors = members.iter().map(|_| None).collect();
-        let mut crowd = Self { mirrors, members, registry: MockRegistry::start_at(net.gateway())?, net, scratch };
+        let mut crowd = Self::prepare(members)?;
         crowd.start_missing()?;
         Ok(crowd)
+    }
+
+    /// Makes the network and the registry, and starts no node.
+    pub fn prepare(members: Vec<Member>) -> Result<Self> {
+        let scratch = Scratch::new("crowd")?;
+        let net = VirtualNet::new(members.len())?;
+        net.pin_neighbors()?;
+        let mirrors = members.iter().map(|_| None).collect();
+        Ok(Self { mirrors, members, registry: MockRegistry::start_at(net.gateway())?, net, scratch })
     }
 
     /// Returns the numbers of all nodes.
@@ -128,9 +146,15 @@ impl Crowd {
         self.start_missing()
     }
 
-    fn launch(&self, node: usize) -> Result<Mirror> {
+    /// Takes over a process of [`Crowd::launch`].
+    pub fn adopt(&mut self, node: usize, mirror: Mirror) {
+        self.mirrors[node] = Some(mirror);
+    }
+
+    /// Starts the process of a stopped node, and does not wait for its cluster.
+    pub fn launch(&self, node: usize) -> Result<Mirror> {
         let Member { programs, zone } = &self.members[node];
-        let seeds = [0, 1].map(|seed| self.net.address(seed).to_string());
+        let seeds = SEEDS.map(|seed| self.net.address(seed).to_string());
         let config = Config::default_ports().default_registry(&self.registry.host).swarm(
             SECRET,
             &seeds,
@@ -153,12 +177,32 @@ impl Crowd {
             .map(drop)
     }
 
+    /// Empties the cache of a node.
+    pub fn prune(&self, node: usize) -> Result<()> {
+        let mut curl = Command::new("curl");
+        curl.args(["-fsS", "--noproxy", "*", "-d", "{}", "http://localhost/cache/prune", "--unix-socket"]);
+        run(curl.arg(self.dir(node).join("data/control.sock"))).map(drop)
+    }
+
     /// Reads a blob through a node and checks every byte; adds the bytes to `progress` as they arrive.
     pub fn read(&self, node: usize, blob: &Blob, progress: &AtomicUsize) -> Result<Timing> {
+        self.read_by(node, Route::Mirror, blob, progress, None)
+    }
+
+    /// The same by any route. It fails at `deadline`.
+    pub fn read_by(
+        &self,
+        node: usize,
+        route: Route,
+        blob: &Blob,
+        progress: &AtomicUsize,
+        deadline: Option<Instant>,
+    ) -> Result<Timing> {
         let begin = Instant::now();
-        let mut body = self.get(node, 4001, &format!("/v2/app/blobs/{}", blob.digest))?;
+        let mut body = self.get(node, route, &format!("/v2/app/blobs/{}", blob.digest), deadline)?;
         let (mut offset, mut last, mut longest_pause) = (0, begin, Duration::ZERO);
         while offset < blob.bytes.len() {
+            set_deadline(body.get_ref(), deadline)?;
             let part = body.fill_buf().with_context(|| format!("reading from node {node} at byte {offset}"))?;
             let length = part.len();
             ensure!(length > 0, "the response of node {node} ends at byte {offset}");
@@ -193,20 +237,30 @@ impl Crowd {
         Ok(sums)
     }
 
-    fn mirror(&self, node: usize) -> Result<&Mirror> {
+    /// Returns a node's process.
+    pub fn mirror(&self, node: usize) -> Result<&Mirror> {
         self.mirrors[node].as_ref().context("the node is not running")
     }
 
-    /// Sends a request to a port on a node's loopback; returns the body of a response with status 200.
-    fn get(&self, node: usize, port: u16, path: &str) -> Result<BufReader<TcpStream>> {
-        let mut stream = self.net.inside(node, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;
-        stream.set_read_timeout(Some(wait::PATIENCE))?;
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
+    /// Sends a request from a node; returns the body of a response with status 200.
+    fn get(&self, node: usize, route: Route, path: &str, deadline: Option<Instant>) -> Result<BufReader<TcpStream>> {
+        let address = if route == Route::Direct { self.registry.address() } else { ([127, 0, 0, 1], 4001).into() };
+        let header = if route == Route::NoPeer { "X-Shoal-No-Peer: 1\r\n" } else { "" };
+        let mut stream = self.net.inside(node, || Ok(TcpStream::connect(address)?))?;
+        set_deadline(&stream, deadline)?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{header}Connection: close\r\n\r\n").as_bytes())?;
         let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
         while response.read_line(&mut head)? > "\r\n".len() {}
         ensure!(head.starts_with("HTTP/1.1 200"), "node {node} answers {path} with {head:?}");
         Ok(response)
     }
+}
+
+fn set_deadline(stream: &TcpStream, deadline: Option<Instant>) -> Result<()> {
+    /// The kernel counts in ticks, so a timeout may end this much early.
+    const TICK: Duration = Duration::from_millis(10);
+    let left = deadline.map_or(Some(wait::PATIENCE), |deadline| deadline.checked_duration_since(Instant::now()));
+    Ok(stream.set_read_timeout(Some(left.context("the time is up")? + TICK))?)
 }
 
 /// Runs `work` for all `nodes` in parallel.

@@ -13,9 +13,11 @@ use std::net::Ipv4Addr;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::sched::{CloneFlags, setns};
+use nydus_test_support::process::Process;
 
 use crate::needs::{Need, program};
 use crate::process::{reserve, run};
@@ -107,10 +109,20 @@ impl VirtualNet {
 
     /// Limits a node's link in both directions to a rate in `tc` syntax, such as `1gbit`.
     pub fn shape(&self, node: usize, rate: &str) -> Result<()> {
-        // The burst must hold one 64 KB GSO packet, or all of them would be dropped.
-        let limit = ["root", "tbf", "rate", rate, "burst", "256kb", "latency", "50ms"];
+        let limit = rate_limit(rate);
         run(Command::new("tc").args(["qdisc", "replace", "dev", &self.host_end(node)]).args(limit))?;
         run(self.command(node, "tc").args(["qdisc", "replace", "dev", "eth0"]).args(limit)).map(drop)
+    }
+
+    /// Limits what the host, and so its registry, sends to all nodes together.
+    pub fn shape_gateway(&self, rate: &str) -> Result<()> {
+        run(Command::new("tc").args(["qdisc", "replace", "dev", &self.bridge()]).args(rate_limit(rate))).map(drop)
+    }
+
+    /// Drops a node's packets to the host without an error. Its peers still reach it.
+    pub fn cut_from_gateway(&self, node: usize) -> Result<()> {
+        const NOBODY: &str = "02:00:00:01:00:00";
+        batch(&["-n", &self.namespace(node)], [format!("neigh replace {} lladdr {NOBODY} dev eth0", self.gateway())])
     }
 
     /// Makes the nodes' ARP entries permanent. All namespaces share one neighbor table, whose default limit of 1,024 dynamic entries
@@ -148,6 +160,24 @@ impl VirtualNet {
         ];
         batch(&[], commands)?;
         self.set_links(nodes, &format!("master {name}-far"))
+    }
+
+    /// The same with a trunk that has this round-trip time, and lasts as long as the returned process.
+    pub fn move_far_away(&self, nodes: &[usize], round_trip: Duration, log: &Path) -> Result<Process> {
+        let name = &self.name;
+        let ends = [format!("{name}-t0"), format!("{name}-t1")];
+        let mut command = Command::new("python3");
+        command.args(["-c", include_str!("delay.py")]).args(&ends).arg((round_trip / 2).as_secs_f64().to_string());
+        let mut trunk = Process::start("the trunk", command, log)?;
+        trunk.wait_until(|| ip(&["link", "show", &ends[1]]).is_ok())?;
+        let commands = [
+            format!("link add {name}-far up type bridge"),
+            format!("link set {} up master {}", ends[0], self.bridge()),
+            format!("link set {} up master {name}-far", ends[1]),
+        ];
+        batch(&[], commands)?;
+        self.set_links(nodes, &format!("master {name}-far"))?;
+        Ok(trunk)
     }
 
     /// Returns the bytes that have crossed the trunk, in both directions.
@@ -202,6 +232,11 @@ impl Drop for VirtualNet {
     fn drop(&mut self) {
         self.remove();
     }
+}
+
+fn rate_limit(rate: &str) -> [&str; 8] {
+    // The burst must hold one 64 KB GSO packet, or all of them would be dropped.
+    ["root", "tbf", "rate", rate, "burst", "256kb", "latency", "50ms"]
 }
 
 fn ip(words: &[&str]) -> Result<()> {

@@ -18,6 +18,10 @@ pub enum Mode {
     Gated,
     /// Bodies pause this long after each 64 KiB.
     Throttled(Duration),
+    /// Each GET of a blob waits this long for its headers.
+    Late(Duration),
+    /// Each body pauses this long, once, after its first part.
+    Pausing(Duration),
     /// The connection closes after this many bytes of a body.
     CutAfter(usize),
     /// 503 for everything.

@@ -111,6 +111,14 @@ impl Connection {
                 // Until the client hangs up.
                 return self.stream.fill_buf().await.map(drop);
             }
+            if let Mode::Late(delay) = mode
+                && request.is_for_blob()
+                && !request.is_head()
+                && tokio::time::timeout(delay, self.stream.fill_buf()).await.is_ok()
+            {
+                // The client has hung up.
+                return Ok(());
+            }
             let response = self.shared.state().answer(&request, &mode);
             self.send(&request, &response, &mode).await?;
             if response.framing == Framing::Close || request.header("connection") == "close" {
@@ -178,6 +186,7 @@ impl Connection {
             Mode::CutAfter(_) => return Err(io::ErrorKind::ConnectionAborted.into()),
             Mode::Gated if done < BEFORE_GATE => return Ok(BEFORE_GATE),
             Mode::Gated => drop(self.shared.is_gate_open.subscribe().wait_for(|is_open| *is_open).await),
+            Mode::Pausing(pause) if (1..=PART).contains(&done) => tokio::time::sleep(pause).await,
             Mode::Throttled(pause) => tokio::time::sleep(pause).await,
             _ => {}
         }
