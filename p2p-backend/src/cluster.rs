@@ -11,6 +11,7 @@ mod contact;
 #[doc(hidden)]
 pub mod crowd;
 mod discovery;
+mod forming;
 #[doc(hidden)]
 pub mod fuzz;
 mod gossip;
@@ -54,6 +55,7 @@ pub use pool::RequestError;
 pub use proof::ProofError;
 
 pub use attestation::SignedAttestation;
+pub(crate) use forming::Formed;
 pub use pool::Answer;
 pub use records::{Record, RecordError, Records};
 pub use routes::DocumentRequest;
@@ -62,6 +64,7 @@ pub use server::{BrokenOff, Parts, PeerHandler};
 
 use address::Addressing;
 use discovery::Discovery;
+use forming::Forming;
 use gossip::Gossip;
 use identity::{Identity, IdentityError};
 use joining::{History, Joining};
@@ -139,6 +142,8 @@ pub struct Node {
     members: Members,
     gossip: Gossip,
     problems: Problems,
+    #[cfg_attr(not(feature = "mirror"), expect(dead_code, reason = "only the mirror has work that waits"))]
+    formed: Formed,
     started: Instant,
     quit: CancellationToken,
     joining: JoinHandle<()>,
@@ -218,7 +223,10 @@ impl Bound {
         let receiver = handler.clone();
         let gossip = gossip.start(members.clone(), move |from, text| receiver.gossiped(from, text));
         let problems = Problems::default();
+        let forming = Forming::begin();
+        let formed = forming.formed.clone();
         let joining = Joining {
+            forming,
             identity: identity.clone(),
             discovery: Discovery::new(config.seeds, mdns),
             peer_cache,
@@ -243,7 +251,7 @@ impl Bound {
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
         let (started, serving) = (Instant::now(), Mutex::new(Some(serving)));
-        Ok(Node { identity, pool, members, gossip, problems, started, quit, joining, serving })
+        Ok(Node { identity, pool, members, gossip, problems, formed, started, quit, joining, serving })
     }
 }
 
@@ -251,6 +259,11 @@ impl Node {
     /// Returns this node's identity.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.identity
+    }
+
+    #[cfg(feature = "mirror")]
+    pub(crate) fn formed(&self) -> &Formed {
+        &self.formed
     }
 
     /// Returns the live members.

@@ -106,12 +106,13 @@ impl Peers {
         node.lost().await
     }
 
-    /// Waits until this node is a ready member, or for `limit`.
+    /// Waits until this node is a ready member, or for `limit`, and until its cluster has formed.
     pub(crate) async fn await_joining(&self, limit: Duration) {
         let Some((node, me)) = self.node().zip(self.peer()) else { return };
         let is_ready = |table: &Table| find(table, &me).is_some_and(|own| own.standing != Standing::Joining);
         // Its peers then fail with their own causes.
         drop(tokio::time::timeout(limit, node.watch().wait_for(is_ready)).await);
+        node.formed().wait().await;
     }
 
     /// Returns an answer of at most `limit` bytes. It waits for as long as the peer is a member.

@@ -17,6 +17,7 @@ mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
 mod sparse;
+mod start_gate;
 mod state;
 mod storing;
 mod tombstones;
@@ -94,6 +95,7 @@ pub(crate) struct Driver {
     refuting: Mutex<HashMap<Digest, CancellationToken>>,
     drained: Notify,
     fills: filling::Fills,
+    start_gate: start_gate::StartGate,
 }
 
 impl Driver {
@@ -114,6 +116,7 @@ impl Driver {
             u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
         let scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
         Arc::new_cyclic(|me| Self {
+            start_gate: start_gate::StartGate::new(&peers),
             attestations: Attestations::new(store.dir()),
             // Among the blobs its file would be a stray one.
             tombstones: Tombstones::new(store.dir().parent().unwrap_or(store.dir())),

@@ -504,12 +504,15 @@ scene_plain() {
 scene_preheat() {
   local name=warm$RANDOM tag
   app $name:1 32; app $name:2 16
-  # Mirrors that have not yet found each other would each read the registry.
-  chart
-  chart --set "preheat.everyNode[0]=$registry/$name:1,preheat.jobs[0].name=$registry/$name:2,metrics.dashboard=true"
+  local values="preheat.everyNode[0]=$registry/$name:1,preheat.jobs[0].name=$registry/$name:2,metrics.dashboard=true"
+  # The preheats begin while the mirrors are finding each other.
+  uninstalled
+  chart --set "$values"
   kubectl -n shoal rollout status daemonset/shoal-preheat --timeout=300s
   kubectl -n shoal wait --for=condition=complete --timeout=300s job -l app.kubernetes.io/component=preheat-job
-  says 'on 3 of 3 nodes' kubectl -n shoal logs -l app.kubernetes.io/component=preheat-job
+  # That Job may have preceded a node's mirror. The Job of the next revision completes it.
+  chart --set "$values"
+  await says 'on 3 of 3 nodes' kubectl -n shoal logs -l app.kubernetes.io/component=preheat-job
   for tag in 1 2; do await says " 3 +0 +100 %.*$name:$tag" on n2 'nydusctl top'; done
   echo "the registry sent $(egress $name) bytes of two images of 48 MiB and busybox"
   [ "$(egress $name)" -le $((54 << 20)) ]

@@ -20,6 +20,7 @@ use rand::seq::SliceRandom as _;
 
 use super::address::{Addressing, canonical, source_towards};
 use super::discovery::{Discovery, MAX_CANDIDATES};
+use super::forming::{self, Forming, Seeds};
 use super::gossip::Gossip;
 use super::identity::Identity;
 use super::link::LinkError;
@@ -58,6 +59,7 @@ pub(super) struct Joining {
     pub(super) problems: Problems,
     pub(super) rng: StdRng,
     pub(super) history: History,
+    pub(super) forming: Forming,
 }
 
 /// State kept between rounds.
@@ -71,6 +73,11 @@ pub(super) struct History {
     /// Where a member last reached the gossip port.
     gossip_confirmed: Option<SocketAddr>,
     boot_from_clock: bool,
+    /// The addresses of the seeds in the last round, and how many names had none.
+    seeds: Vec<SocketAddr>,
+    unresolved: usize,
+    /// The addresses that have accepted a connection while the cluster was forming.
+    listening: Vec<SocketAddr>,
 }
 
 /// Why joining through one address failed.
@@ -94,11 +101,20 @@ enum JoinError {
 
 impl Joining {
     /// Runs discovery rounds until dropped.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
+        tokio::join!(forming::exchange_lists(self.members.clone()), self.repeat_rounds());
+    }
+
+    async fn repeat_rounds(mut self) {
         let (mut contact, mut backoff) = (self.members.watch_contact(), RETRY);
         loop {
             contact.mark_unchanged();
-            let settled = self.discover().await && self.check_gossip().await;
+            let has_joined = self.discover().await;
+            if self.is_forming() {
+                tokio::time::sleep(forming::INTERVAL).await;
+                continue;
+            }
+            let settled = has_joined && self.check_gossip().await;
             self.save_identity().await;
             backoff = if settled { RETRY } else { (backoff * 2).min(MAX_RETRY) };
             let wait = if settled { DISCOVERY_INTERVAL } else { backoff };
@@ -111,6 +127,30 @@ impl Joining {
                 Ok(()) = contact.changed() => tokio::time::sleep(ANNOUNCE_INTERVAL).await,
             }
         }
+    }
+
+    /// Whether, after this round, more members are expected at any moment.
+    fn is_forming(&mut self) -> bool {
+        // No wait opens a closed port.
+        if self.history.unreachable > 0 {
+            self.forming.end();
+        }
+        if !self.forming.formed.is_reached() {
+            self.forming.observe(self.seeds(), self.members.table());
+        }
+        !self.forming.formed.is_reached()
+    }
+
+    fn seeds(&self) -> Seeds {
+        let History { seeds, unresolved, listening, .. } = &self.history;
+        let own = self.members.own().address;
+        let table = self.members.table();
+        let is_own = |seed: &SocketAddr| {
+            *seed == own || (seed.port() == own.port() && source_towards(seed.ip()) == Some(seed.ip()))
+        };
+        let is_member = |seed: &SocketAddr| table.iter().any(|member| canonical(member.address) == *seed);
+        let missing = seeds.iter().filter(|seed| !(is_member(seed) || listening.contains(seed) || is_own(seed)));
+        Seeds { missing: unresolved + missing.count(), include_this_node: seeds.iter().any(is_own) }
     }
 
     /// Whether this node is a member whose address and boot counter are known to work.
@@ -186,6 +226,8 @@ impl Joining {
         let (mut addresses, mut failures) = self.discovery.addresses().await;
         let foreign = addresses.iter().find(|address| !self.addressing.serves(address.ip())).copied();
         addresses.retain(|address| self.addressing.serves(address.ip()));
+        self.history.seeds.clone_from(&addresses);
+        self.history.unresolved = failures.len();
         if let Some(address) = foreign.filter(|_| addresses.is_empty()) {
             failures.push(format!(
                 "seed {address} has an IPv6 address, but this node listens on IPv4 only; set swarm.listen to \"[::]:{}\"",
@@ -248,8 +290,11 @@ impl Joining {
     }
 
     async fn join_via(&mut self, address: SocketAddr) -> Result<(), JoinError> {
-        let (peer, answer) =
-            self.request(address, MEMBERS, String::new()).await.map_err(|e| self.failed(address, &e))?;
+        let answer = self.request(address, MEMBERS, String::new()).await;
+        if !(self.forming.formed.is_reached() || matches!(answer, Err(RequestError::Link(LinkError::Connect(_))))) {
+            self.history.listening.push(address);
+        }
+        let (peer, answer) = answer.map_err(|e| self.failed(address, &e))?;
         let malformed = || JoinError::NoPeer("malformed member list".into());
         let (seen, list) = postcard::take_from_bytes::<IpAddr>(&answer).map_err(|_| malformed())?;
         let records = read_list(list).ok_or_else(malformed)?;

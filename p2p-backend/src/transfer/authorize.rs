@@ -77,6 +77,7 @@ impl Authorizer {
     ) -> Result<(u64, Held), Arc<UpstreamError>> {
         // A request that came through a mirror must not share a check that may be waiting for that mirror.
         if let Some(first) = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context))
+            && !self.driver.start_gate.holds(context)
             && let Some(granted) = self.authorize_reading(context, &first).await?
         {
             return Ok(granted);

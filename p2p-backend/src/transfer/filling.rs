@@ -74,6 +74,7 @@ impl Filler {
         fill: Fill,
         may_go_on: impl Fn() -> bool,
     ) -> Result<(), Option<Arc<UpstreamError>>> {
+        self.driver.start_gate.pass(context, pin, piece..end).await;
         while piece < end {
             let mut held = match pin.look(piece) {
                 PieceLookup::Ready => {

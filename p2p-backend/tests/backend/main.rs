@@ -14,6 +14,7 @@ mod deadlines;
 mod dns;
 mod docker_registry;
 mod eviction;
+mod forming;
 mod hostile;
 mod http2;
 mod joining;
