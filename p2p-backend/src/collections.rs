@@ -11,6 +11,7 @@ pub(crate) mod lister;
 pub(crate) mod listing;
 pub(crate) mod put;
 pub(crate) mod reading;
+mod removals;
 pub(crate) mod revisions;
 pub(crate) mod spelling;
 mod weights;

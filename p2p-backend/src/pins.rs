@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nydus_control::socket::collections::{Item, Released};
+use nydus_control::socket::collections::{Item, Released, Removed};
 use nydus_scheduler::Object;
 
 use crate::cache::document::{LOCATOR, seconds_since_1970};
@@ -143,14 +143,15 @@ impl Pins {
     }
 
     /// Ends the pins that a URL names. With `removes` their blobs go too, and a put goes from all nodes.
-    pub(crate) async fn release(self: &Arc<Self>, url: &str, removes: bool) -> Result<Released, Error> {
+    pub(crate) async fn release(self: &Arc<Self>, url: &str, removes: bool) -> Result<Removed, Error> {
         // Its source may be gone from the configuration.
         let address = self.addresses.parse(url, &mut Caller::node()).map(|(address, _)| address).ok();
         let url = address.as_ref().map_or_else(|| url.to_owned(), Address::to_string);
         if let Some(Address::Put { id, path }) = address.clone().filter(|_| removes)
             && path.is_empty()
         {
-            return Ok(Released { freed: self.replicas.drop_everywhere(id).await?, urls: vec![url] });
+            let (freed, unreached) = self.replicas.remove_everywhere(id).await?;
+            return Ok(Removed { released: Released { freed, urls: vec![url] }, unreached });
         }
         let own = self.clone();
         let (mut items, _) = self.tasks.blocking(move || own.items()).await;
@@ -175,7 +176,9 @@ impl Pins {
             .flat_map(|item| &item.blobs)
             .filter_map(|blob| blob.parse().ok())
             .collect();
-        Ok(Released { freed: self.ledger.delete(blobs).await, urls: items.into_iter().map(|item| item.url).collect() })
+        let freed = self.ledger.delete(blobs).await;
+        let urls = items.into_iter().map(|item| item.url).collect();
+        Ok(Removed { released: Released { freed, urls }, unreached: Vec::new() })
     }
 
     pub(crate) async fn expire(&self, record: &Record) -> Result<(), Error> {

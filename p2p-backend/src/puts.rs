@@ -147,15 +147,16 @@ impl Puts {
             .into_iter()
             .map(|file| api::File { object: String::new(), ..file })
             .collect();
-        let index = serde_json::to_vec(&Index { name, is_file, expires, files, sums }).map_err(std::io::Error::from)?;
-        let size = u32::try_from(index.len()).ok().filter(|size| *size <= MAX_INDEX);
-        let size = size.ok_or_else(|| {
-            Error::Invalid("it exceeds the limit of about 1.5 TiB for one put; put it in parts".into())
-        })?;
-        let hash = Algorithm::Sha256.digest(&index).0;
-        let put = PutId { hash: std::array::from_fn(|at| hash[at]), size, expires: expires as u32 };
+        let mut index =
+            serde_json::to_vec(&Index { name, is_file, expires, files, sums }).map_err(std::io::Error::from)?;
+        let mut put = name_of(&index, expires)?;
+        // The same files with the same end would get a name that stays removed.
+        while self.ledger.removals.contains(&put) {
+            index.push(b'\n');
+            put = name_of(&index, expires)?;
+        }
         let finished = async {
-            let _index = self.ledger.reserve([(put.index().object.0, u64::from(size))].into()).await?;
+            let _index = self.ledger.reserve([(put.index().object.0, u64::from(put.size))].into()).await?;
             self.writer.store(&put.index(), 0, index.into()).await?;
             let listing = self.lister.list(&put.address(), &Caller::node()).await?;
             self.reader.fetch(&listing, &Caller::node(), &Progress::default()).await?;
@@ -186,4 +187,12 @@ impl Puts {
             self.ledger.delete(blobs.into_iter().map(|(digest, ..)| digest).collect()).await;
         }
     }
+}
+
+fn name_of(index: &[u8], expires: u64) -> Result<PutId, Error> {
+    let size = u32::try_from(index.len()).ok().filter(|size| *size <= MAX_INDEX);
+    let size = size
+        .ok_or_else(|| Error::Invalid("it exceeds the limit of about 1.5 TiB for one put; put it in parts".into()))?;
+    let hash = Algorithm::Sha256.digest(index).0;
+    Ok(PutId { hash: std::array::from_fn(|at| hash[at]), size, expires: expires as u32 })
 }

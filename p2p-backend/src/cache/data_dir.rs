@@ -14,7 +14,7 @@ use super::files::allocated;
 use super::store::StoreError;
 
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 11] = [
+const STATE_FILES: [&str; 12] = [
     "lock",
     "members",
     "forgotten",
@@ -25,6 +25,7 @@ const STATE_FILES: [&str; 11] = [
     "documents",
     "resumes",
     "collections",
+    "removed",
     nydus_registry::hosts::FILE,
 ];
 

@@ -23,6 +23,7 @@ use super::Error;
 use super::address::Address;
 use super::listing::Listing;
 use super::put::PutId;
+use super::removals::Removals;
 use crate::cache::document::seconds_since_1970;
 use crate::cache::store::{Inspector, Retained, Store};
 use crate::tasks::Tasks;
@@ -67,6 +68,11 @@ impl Record {
         self.pinned_until.is_some() || self.replica.is_some()
     }
 
+    /// Returns the put that it is, or is a part of.
+    pub(crate) fn put(&self) -> Option<PutId> {
+        self.url.strip_prefix("put://")?.split('/').next()?.parse().ok()
+    }
+
     pub(crate) fn awaits_proof(&self) -> bool {
         self.claims.iter().any(|claim| !claim.is_refuted)
     }
@@ -101,6 +107,7 @@ pub(crate) struct Ledger {
     store: Arc<Store>,
     tasks: Tasks,
     dir: PathBuf,
+    pub(crate) removals: Removals,
     records: Mutex<BTreeMap<String, Arc<Record>>>,
     /// Locked throughout each change.
     reservations: Mutex<Vec<Weak<Retained>>>,
@@ -125,7 +132,8 @@ impl Ledger {
                 }
             }
         }
-        let ledger = Self { store, tasks, dir, records: Mutex::new(records), reservations: Mutex::default() };
+        let removals = Removals::load(dir.with_file_name("removed"));
+        let ledger = Self { store, tasks, dir, removals, records: Mutex::new(records), reservations: Mutex::default() };
         ledger.store.retain(ledger.retained(&mut Vec::new()));
         Arc::new(ledger)
     }
@@ -174,6 +182,8 @@ impl Ledger {
         let before = self.get(url);
         let mut record = before.as_deref().cloned();
         change(&mut record);
+        // A repair or a pin may end after the removal.
+        record.take_if(|record| record.put().is_some_and(|id| self.removals.contains(&id)));
         if record.as_ref() == before.as_deref() {
             return Ok(());
         }
@@ -274,7 +284,11 @@ impl Ledger {
             .ok_or_else(|| Error::Missing(format!("{url} has expired or was removed")))
     }
 
-    pub(crate) fn require_unexpired(&self, id: &PutId) -> Result<(), Error> {
+    /// Fails for a put that was removed, or has expired.
+    pub(crate) fn require_alive(&self, id: &PutId) -> Result<(), Error> {
+        if self.removals.contains(id) {
+            return Err(Error::Missing("it was removed with `nydusctl cache rm`; put it again".into()));
+        }
         let url = id.address().to_string();
         let is_pinned =
             || self.records().iter().any(|record| record.url.starts_with(&url) && record.pinned_until.is_some());

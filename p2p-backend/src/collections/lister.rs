@@ -163,7 +163,7 @@ impl Lister {
     }
 
     pub(crate) async fn list_put(&self, id: &PutId, path: &str) -> Result<Listing, Error> {
-        self.ledger.require_unexpired(id)?;
+        self.ledger.require_alive(id)?;
         let (index, files) = read_index(&self.reader.read_all(&id.index(), &Caller::node()).await?)?;
         if index.expires != u64::from(id.expires) {
             return Err(Error::Missing("no such name was put".into()));

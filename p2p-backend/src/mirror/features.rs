@@ -123,6 +123,7 @@ impl Features {
             tasks.spawn(self.clone().repeat(duty, tasks.clone()));
         }
         tasks.spawn(self.status.clone().tend());
+        tasks.spawn(self.replicas.clone().follow_removals());
     }
 
     async fn repeat(self: Arc<Self>, duty: Duty, tasks: Tasks) {

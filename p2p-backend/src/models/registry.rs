@@ -248,7 +248,7 @@ impl ModelRegistry {
         let file = listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?;
         let headers = &request.headers;
         if let Address::Put { id, .. } = &listing.address {
-            self.ledger.require_unexpired(id).map_err(|error| error.about(&listing.address))?;
+            self.ledger.require_alive(id).map_err(|error| error.about(&listing.address))?;
         }
         let context = self.reader.admit(file, caller).await?;
         self.models.note_reader(listing, caller);

@@ -1,18 +1,22 @@
 //! Has other nodes hold a put. They fetch it as any reader does; the node that asks polls them, and so keeps no state that a kill could lose.
+//!
+//! Every node that hears of a removal remembers it. One that was away asks some members about the puts that it has.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::join_all;
-use futures::{FutureExt as _, StreamExt as _};
 use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
-use crate::cluster::{DocumentRequest, PeerRoute};
+use crate::cluster::{DocumentRequest, Node, PeerRoute};
 use crate::collections::address::Address;
 use crate::collections::ledger::{Ledger, Record, Replica};
 use crate::collections::lister::Lister;
@@ -35,6 +39,13 @@ const MAX_SILENCES: u32 = 3;
 const LOST_AFTER: Duration = Duration::from_secs(30);
 /// Nodes that are told of a removal at once.
 const CONCURRENCY: usize = 32;
+/// Members that are asked about removals.
+const WITNESSES: usize = 3;
+/// They are asked after each change of the members, but with these pauses at least and at most.
+const MIN_INQUIRY_PAUSE: Duration = Duration::from_secs(1);
+const MAX_INQUIRY_PAUSE: Duration = Duration::from_secs(30);
+/// Names in one such request, which then fits a peer's limit.
+const MAX_INQUIRED: usize = 2048;
 
 #[derive(Debug, Default)]
 struct Fetch {
@@ -43,10 +54,24 @@ struct Fetch {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Request {
-    id: String,
-    /// None: drop it.
-    replica: Option<Replica>,
+#[serde(untagged)]
+enum Request {
+    Keep {
+        id: String,
+        /// None: drop it.
+        replica: Option<Replica>,
+        /// It is dropped for good. Release a148f01 ignores this, and answers [`Answer::Done`].
+        #[serde(default)]
+        is_removal: bool,
+    },
+    /// It has no `id`, so that release a148f01 refuses it.
+    Inquiry { which_removed: Vec<String> },
+}
+
+impl Request {
+    fn keep(id: PutId, replica: Option<Replica>) -> Self {
+        Self::Keep { id: id.to_string(), replica, is_removal: false }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +80,10 @@ enum Answer {
     Done,
     Fetching(u64),
     Failed(String),
+    /// To a removal: the holders of which this node knew.
+    Holders(BTreeSet<[u8; 32]>),
+    /// To an inquiry.
+    Removed(Vec<String>),
 }
 
 /// Holds puts for other nodes, and has them hold those of this one.
@@ -85,11 +114,18 @@ impl Replicas {
 
     /// Answers [`KEEP`].
     pub(crate) async fn answer_peer(self: Arc<Self>, _: Peer, request: Bytes) -> Option<Bytes> {
-        let Request { id, replica } = serde_json::from_slice(&request).ok()?;
-        let id: PutId = id.parse().ok()?;
-        let answer = match replica {
-            Some(replica) => self.hold(id, replica).await,
-            None => self.drop_put(id).await.map(|_| Answer::Done),
+        let answer = match serde_json::from_slice(&request).ok()? {
+            Request::Keep { id, replica: Some(replica), .. } => self.hold(id.parse().ok()?, replica).await,
+            Request::Keep { id, is_removal: false, .. } => self.drop_put(id.parse().ok()?).await.map(|_| Answer::Done),
+            Request::Keep { id, .. } => {
+                let id = id.parse().ok()?;
+                let holders = self.holders(id);
+                self.remove(id).await.map(|_| Answer::Holders(holders))
+            }
+            Request::Inquiry { which_removed: mut ids } => {
+                ids.retain(|id| id.parse().is_ok_and(|id| self.ledger.removals.contains(&id)));
+                Ok(Answer::Removed(ids))
+            }
         };
         serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string()))).ok().map(Bytes::from)
     }
@@ -142,15 +178,88 @@ impl Replicas {
         Ok(self.ledger.delete(blobs).await)
     }
 
-    /// Removes a put from all members that answer.
-    pub(crate) async fn drop_everywhere(&self, id: PutId) -> Result<u64, Error> {
-        let peers: Vec<Peer> = self.peers.other_members().into_iter().map(|(peer, _)| peer).collect();
-        futures::stream::iter(peers).for_each_concurrent(CONCURRENCY, |peer| self.ask(peer, id, None).map(drop)).await;
-        self.drop_put(id).await
+    fn holders(&self, id: PutId) -> BTreeSet<[u8; 32]> {
+        let record = self.ledger.get(&id.address().to_string());
+        record.and_then(|record| Some(record.replica.as_ref()?.holders.clone())).unwrap_or_default()
     }
 
-    async fn ask(&self, peer: Peer, id: PutId, replica: Option<Replica>) -> Option<Answer> {
-        let request = serde_json::to_vec(&Request { id: id.to_string(), replica }).ok()?;
+    /// Drops a put, and refuses its name from now on.
+    async fn remove(&self, id: PutId) -> Result<u64, Error> {
+        self.ledger.removals.insert(id);
+        // First, because it makes room on a full disk.
+        let freed = self.drop_put(id).await?;
+        let ledger = self.ledger.clone();
+        self.tasks.blocking(move || ledger.removals.save()).await?;
+        Ok(freed)
+    }
+
+    /// Removes a put from the cluster. Returns the bytes freed here, and the nodes that may still have it.
+    pub(crate) async fn remove_everywhere(&self, id: PutId) -> Result<(u64, Vec<String>), Error> {
+        let mut holders = self.holders(id);
+        let answers = self.ask_all(&Request::Keep { id: id.to_string(), replica: None, is_removal: true }).await;
+        let freed = self.remove(id).await?;
+        let mut reached = BTreeSet::from_iter(self.peers.peer().map(|me| me.0));
+        for (peer, answer) in answers {
+            match answer {
+                Some(Answer::Holders(known)) => holders.extend(known),
+                Some(Answer::Done) => {}
+                // Any member may have a copy.
+                _ => {
+                    holders.insert(peer.0);
+                    continue;
+                }
+            }
+            reached.insert(peer.0);
+        }
+        let mut known = self.peers.lost_members().await;
+        if holders.is_empty() {
+            holders.extend(known.iter().map(|member| member.peer().0));
+        }
+        known.extend(self.peers.members().1);
+        let describe = |peer: Peer| match known.iter().rfind(|member| member.peer() == peer) {
+            Some(member) => format!("{peer} ({})", member.address),
+            None => peer.to_string(),
+        };
+        Ok((freed, holders.difference(&reached).copied().map(Peer).map(describe).collect()))
+    }
+
+    /// Catches up on the removals that this node has missed, for as long as it is in a cluster.
+    pub(crate) async fn follow_removals(self: Arc<Self>) {
+        let Some(mut members) = self.peers.node().map(Node::watch) else { return };
+        loop {
+            let held: HashSet<PutId> = self.ledger.records().iter().filter_map(|record| record.put()).collect();
+            let witnesses = self.peers.other_members().into_iter().sample(&mut rand::make_rng::<StdRng>(), WITNESSES);
+            for ids in Vec::from_iter(held).chunks(MAX_INQUIRED) {
+                join_all(witnesses.iter().map(|(peer, _)| self.inquire(*peer, ids))).await;
+            }
+            if !witnesses.is_empty() {
+                tokio::time::sleep(MIN_INQUIRY_PAUSE).await;
+            }
+            if let Ok(Err(_)) = tokio::time::timeout(MAX_INQUIRY_PAUSE, members.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn inquire(&self, peer: Peer, ids: &[PutId]) {
+        let request = Request::Inquiry { which_removed: ids.iter().map(PutId::to_string).collect() };
+        let Some(Answer::Removed(removed)) = self.ask(peer, &request).await else { return };
+        for id in ids.iter().filter(|id| removed.contains(&id.to_string())) {
+            let url = id.address();
+            match self.remove(*id).await {
+                Ok(freed) => tracing::info!(%url, freed, %peer, "a put was removed while this node was away"),
+                Err(error) => tracing::warn!(%url, %error, "could not delete a removed put; check the disk"),
+            }
+        }
+    }
+
+    async fn ask_all(&self, request: &Request) -> Vec<(Peer, Option<Answer>)> {
+        let ask = |(peer, _)| async move { (peer, self.ask(peer, request).await) };
+        futures::stream::iter(self.peers.other_members()).map(ask).buffer_unordered(CONCURRENCY).collect().await
+    }
+
+    async fn ask(&self, peer: Peer, request: &Request) -> Option<Answer> {
+        let request = serde_json::to_vec(request).ok()?;
         serde_json::from_slice(&self.peers.ask(peer, KEEP, request.into(), KEEP_TIMEOUT).await?).ok()
     }
 
@@ -178,7 +287,8 @@ impl Replicas {
                 .extend(std::iter::from_fn(|| candidates.pop()).take(others - chosen.len()).map(|(peer, _)| (peer, 0)));
             if chosen.len() < others {
                 if before.is_none() {
-                    self.drop_everywhere(id).await?;
+                    self.ask_all(&Request::keep(id, None)).await;
+                    self.drop_put(id).await?;
                 }
                 let reasons = reasons.into_iter().take(3).collect::<Vec<String>>().join("; ");
                 return Err(Error::NoRoom(format!(
@@ -187,8 +297,8 @@ impl Replicas {
                 )));
             }
             let replica = Replica { wanted, holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect() };
-            let mut answers =
-                join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, id, Some(replica.clone())))).await.into_iter();
+            let request = Request::keep(id, Some(replica.clone()));
+            let mut answers = join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, &request))).await.into_iter();
             let mut held = 0;
             let mut bytes = 0;
             chosen.retain_mut(|(peer, silences)| {

@@ -173,3 +173,48 @@ fn put_that_shares_a_file_is_removed() -> Result<()> {
     node.run(&["cache", "rm", &names[0]])?;
     node.run(&["get", &names[1], "-o", "copy"]).map(drop)
 }
+
+#[test]
+fn removed_put_stays_removed() -> Result<()> {
+    let mut site = Site::new("put-removed")?;
+    let [mut one, two, three] = site.cluster(["", "", ""])?;
+    std::fs::write(one.dir.join("file"), "secret")?;
+    let name = one.run(&["put", "file"])?;
+    let (mut holder, mut remover) = if holds(&two) { (two, three) } else { (three, two) };
+    let status = holder.mirror.ask(&holder.mirror.metrics_listen, "GET", "/swarm/status", &[])?;
+    let status: Value = serde_json::from_slice(&status.body)?;
+    holder.mirror.stop()?;
+    remover.mirror.wait_for_members(2)?;
+    let said = remover.run(&["cache", "rm", &name])?;
+    let line = format!("not reached: {}", status["peer"].as_str().context("a peer id")?);
+    ensure!(said.contains(&line) && said.matches("not reached").count() == 1, "{said}");
+
+    // Only the disk of a node that was told still knows it.
+    remover.mirror.stop()?;
+    one.restart()?;
+    holder.restart()?;
+    holder.until(is_empty)?;
+    [one, holder].iter().try_for_each(|node| node.refuses(&["get", &name, "-o", "copy"], "was removed with"))
+}
+
+#[test]
+fn same_put_gets_a_new_name_after_removal() -> Result<()> {
+    let mut site = Site::new("put-again")?;
+    let [node] = site.cluster([""])?;
+    let post = |path: &str, body: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--unix-socket", "p2p/control.sock", "-d", body]).arg(format!("http://localhost{path}"));
+        let lines = run(curl.current_dir(&node.dir))?;
+        anyhow::Ok(serde_json::from_str::<Value>(lines.lines().last().context("an answer")?)?)
+    };
+    let put = || {
+        let request = r#"{"name": "d", "files": [{"path": "f", "size": 0}], "expires": 4000000000, "replicas": 1}"#;
+        let end = post(&format!("/puts/{}", post("/puts", request)?["id"].as_str().context("an id")?), "")?;
+        end["result"]["url"].as_str().map(str::to_owned).with_context(|| end.to_string())
+    };
+    let first = put()?;
+    ensure!(put()? == first);
+    node.run(&["cache", "rm", &first])?;
+    node.run(&["get", &put()?])?;
+    node.refuses(&["get", &first, "-o", "copy"], "was removed with")
+}

@@ -11,7 +11,8 @@
 //! | `PUT /puts/UPLOAD/SHA256?offset=` | the bytes | |
 //! | `POST /puts/UPLOAD` | | [`Line`]s, then [`Item`] |
 //! | `POST /cache/pin` | [`Pin`] | [`Line`]s, then [`Item`] |
-//! | `POST /cache/unpin`, `/cache/rm` | [`Named`] | [`Released`] |
+//! | `POST /cache/unpin` | [`Named`] | [`Released`] |
+//! | `POST /cache/rm` | [`Named`] | [`Removed`] |
 //!
 //! A credential is the header `Authorization`. Times are seconds since 1970.
 
@@ -182,6 +183,16 @@ pub struct Released {
     pub urls: Vec<String>,
     /// Allocated bytes.
     pub freed: u64,
+}
+
+/// What was removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removed {
+    #[serde(flatten)]
+    pub released: Released,
+    /// The nodes that may still have a put.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<String>,
 }
 
 #[cfg(test)]

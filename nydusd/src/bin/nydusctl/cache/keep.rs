@@ -1,7 +1,7 @@
 //! `nydusctl cache pin`, `unpin` and `rm`.
 
 use anyhow::{Context as _, bail};
-use nydus_control::socket::collections::{Item, Named, Pin, Released};
+use nydus_control::socket::collections::{Item, Named, Pin, Released, Removed};
 use nydus_host::space::Size;
 use serde_json::json;
 
@@ -52,12 +52,12 @@ pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyho
 pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
     let (selection, url) = (select::select(survey, typed), url_of(survey, typed)?);
     let released = match mirror {
-        Some(mirror) => mirror.call::<Released>("/cache/rm", &Named { url }).await.map_err(anyhow::Error::from),
+        Some(mirror) => mirror.call::<Removed>("/cache/rm", &Named { url }).await.map_err(anyhow::Error::from),
         None => Err(anyhow::anyhow!("there is no mirror")),
     };
-    let (mut selection, released) = match (selection, released) {
+    let (mut selection, Removed { released, unreached }) = match (selection, released) {
         (Ok(selection), Err(_)) if !selection.images.is_empty() || !typed.contains("://") => {
-            (selection, Released::default())
+            (selection, Removed::default())
         }
         (Err(unknown), Err(_)) if !typed.contains("://") => return Err(unknown),
         (_, Err(error)) => bail!(error),
@@ -69,8 +69,10 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
     let kept = survey.items.iter().filter(|item| (item.pinned || item.replica) && !released.urls.contains(&item.url));
     kept.for_each(|item| selection.blobs.retain(|blob| !item.blobs.contains(blob)));
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
-    outcome.text =
-        released.urls.iter().map(|url| escape(&format!("removed {url}")) + "\n").collect::<String>() + &outcome.text;
+    let removed = released.urls.iter().map(|url| format!("removed {url}"));
+    let missed = unreached.iter().map(|node| format!("not reached: {node}; it deletes its copy when it is back"));
+    outcome.text = removed.chain(missed).map(|line| escape(&line) + "\n").collect::<String>() + &outcome.text;
+    outcome.json["unreached"] = json!(unreached);
     outcome.json["removed"] = json!(released.urls);
     Ok(outcome)
 }
