@@ -196,6 +196,13 @@ impl Scheduler {
         !self.peers.is_empty()
     }
 
+    /// Returns the members that this node passes over because they were slow or did not answer.
+    pub fn slow_peers(&self, now: Time) -> Vec<Peer> {
+        let health = &self.peers.health;
+        let members = self.peers.view().members().iter().map(|member| member.peer);
+        members.filter(|peer| !health.usable(peer, now) && !health.quarantined(peer, now)).collect()
+    }
+
     /// Whether pieces are being fetched for a reader of this node that is no prefetch.
     pub fn has_demand(&self) -> bool {
         self.requests.in_use(&self.reads, Urgency::Demand) > 0
