@@ -41,8 +41,8 @@ pub enum LinkError {
     /// The port is closed or filtered.
     #[error("peer unreachable: {0}; check that nydus-p2p runs there and that its swarm.listen port is open for TCP")]
     Connect(io::Error),
-    /// TLS failed.
-    #[error("the TLS handshake failed: {0}; check that `swarm.tls` is the same on both nodes")]
+    /// TLS failed, or the connection under it.
+    #[error("{}", describe_tls(.0))]
     Tls(io::Error),
     /// The peer is not a member, or not the expected one.
     #[error(transparent)]
@@ -52,14 +52,26 @@ pub enum LinkError {
 impl LinkError {
     /// Whether the peer closed or reset the connection during a handshake, as a killed process does.
     pub(crate) fn is_disconnect(&self) -> bool {
-        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-        let (Self::Tls(error) | Self::Proof(ProofError::Io(error))) = self else { return false };
-        matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+        matches!(self, Self::Tls(error) | Self::Proof(ProofError::Io(error)) if is_disconnect(error))
     }
 
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Connect(error) | Self::Tls(error) if error.kind() == io::ErrorKind::TimedOut)
             || matches!(self, Self::Proof(ProofError::Silent))
+    }
+}
+
+fn is_disconnect(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+}
+
+/// A peer without TLS greets at once, so silence is no sign of that.
+fn describe_tls(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::TimedOut || is_disconnect(error) {
+        format!("peer does not answer: {error}; check its nydus-p2p, its load and the network")
+    } else {
+        format!("the TLS handshake failed: {error}; check that `swarm.tls` is the same on both nodes")
     }
 }
 
@@ -109,7 +121,12 @@ impl Linker {
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
         on_step();
-        let peer = proof::connect(&mut stream, &self.identity, &self.keys, channel, expected).await?;
+        let peer = proof::connect(&mut stream, &self.identity, &self.keys, channel, expected).await;
+        let peer = peer.map_err(|error| match error {
+            // Both ends have TLS.
+            ProofError::Io(error) if is_disconnect(&error) => LinkError::Tls(error),
+            error => error.into(),
+        })?;
         on_step();
         Ok(Link { peer, stream: Box::new(stream) })
     }
@@ -203,6 +220,22 @@ mod tests {
         for tls in [true, false] {
             let met = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(1))).await;
             assert_eq!(met, [Ok(peer(2)), Ok(peer(1))]);
+        }
+    }
+
+    #[tokio::test]
+    async fn silent_or_dying_peer_is_no_tls_mismatch() {
+        for dies in [true, false] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let client = linker(2, 7, true);
+            let server = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.read_u8().await.unwrap();
+                (!dies).then(tokio::time::pause).map(|()| stream)
+            };
+            let (dialled, _open) = tokio::join!(client.connect(listener.local_addr().unwrap(), None), server);
+            let message = dialled.err().unwrap().to_string();
+            assert!(message.contains("does not answer") && !message.contains("swarm.tls"), "{message}");
         }
     }
 
