@@ -8,7 +8,28 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+
+/// In seconds: from a piece on a fast link to a very late registry.
+const WAIT_BOUNDS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+const INCIDENTS: [(Incident, &str); 6] = [
+    (Incident::Hedge, "hedge"),
+    (Incident::Silent, "silent"),
+    (Incident::RegistryFallback, "registry_fallback"),
+    (Incident::RegistryFallback, "alone"),
+    (Incident::Referral, "referral"),
+    (Incident::Lease, "lease"),
+];
+const CAUSES: [(ReadCause, &str); 7] = [
+    (ReadCause::Home, "home"),
+    (ReadCause::Lease, "lease"),
+    (ReadCause::Takeover, "takeover"),
+    (ReadCause::Fallback, "fallback"),
+    (ReadCause::Proof, "proof"),
+    (ReadCause::Relay, "relay"),
+    (ReadCause::Alone, "alone"),
+];
 
 /// Labels: request kind and response status.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -60,6 +81,23 @@ struct CauseLabel {
     cause: &'static str,
 }
 
+/// How long callers wait.
+#[derive(Debug)]
+pub(crate) struct Waits {
+    family: Family<[(&'static str, &'static str); 1], Histogram>,
+    pub(crate) access: Histogram,
+    pub(crate) piece: Histogram,
+}
+
+impl Default for Waits {
+    fn default() -> Self {
+        let family: Family<_, _> = Family::new_with_constructor(|| Histogram::new(WAIT_BOUNDS));
+        let access = family.get_or_create(&[("stage", "access")]).clone();
+        let piece = family.get_or_create(&[("stage", "piece")]).clone();
+        Self { family, access, piece }
+    }
+}
+
 /// The counters, and the registry that prints them.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
@@ -84,6 +122,8 @@ pub(crate) struct Metrics {
     pub(crate) offloaded: Gauge,
     pub(crate) checks: Family<CheckLabel, Counter>,
     pub(crate) members: Gauge,
+    pub(crate) slow_peers: Gauge,
+    pub(crate) waits: Waits,
     pub(crate) decisions: Family<IncidentLabel, Counter>,
     registry_pieces: Family<CauseLabel, Counter>,
     pub(crate) quarantines: Counter,
@@ -138,6 +178,9 @@ impl Metrics {
         registry.register_with_unit("offloaded", help, Unit::Bytes, made.offloaded.clone());
         registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
         registry.register("swarm_members", "Ready members, this node included", made.members.clone());
+        registry.register("swarm_slow_peers", "Members that this node passes over", made.slow_peers.clone());
+        let help = "How long callers waited for the check of their access, and for each piece that was not cached";
+        registry.register_with_unit("reader_wait", help, Unit::Seconds, made.waits.family.clone());
         registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());
         registry.register(
             "registry_pieces",
@@ -162,30 +205,51 @@ impl Metrics {
         let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
         registry.register("sources_documents", help, made.documents.clone());
         made.registry = registry;
+        made.start_at_zero();
         made
     }
 
+    /// Prometheus sees no increase in the first sample of a series.
+    fn start_at_zero(&self) {
+        for (_, cause) in CAUSES {
+            drop(self.registry_pieces.get_or_create(&CauseLabel { cause }));
+        }
+        for (_, event) in INCIDENTS {
+            drop(self.decisions.get_or_create(&IncidentLabel { event }));
+        }
+        for result in ["remembered", "granted", "denied", "unknown", "unknown_but_known_before"] {
+            drop(self.checks.get_or_create(&CheckLabel { result }));
+        }
+        for source in ["cache", "peer", "mirror", "registry"] {
+            drop(self.bytes.get_or_create(&SourceLabel { source }));
+        }
+        for source in ["mirror", "registry"] {
+            drop(self.upstream_requests.get_or_create(&SourceLabel { source }));
+            drop(self.upstream_errors.get_or_create(&SourceLabel { source }));
+        }
+        for kind in ["blob", "manifest"] {
+            for code in [200, 429, 502, 503, 504] {
+                drop(self.requests.get_or_create(&ResponseLabels { kind, code }));
+            }
+        }
+    }
+
+    /// The same for the series of a source.
+    pub(crate) fn add_source(&self, name: &str) {
+        drop(self.served_by_source.get_or_create(&NameLabel::new(name)));
+        for from in ["source", "cache", "stale", "peer", "failed"] {
+            drop(self.documents.get_or_create(&DocumentLabels { name: name.to_owned(), from }));
+        }
+    }
+
     pub(crate) fn count_incident(&self, incident: Incident) {
-        let names: &[&str] = match incident {
-            Incident::Hedge => &["hedge"],
-            Incident::Silent => &["silent"],
-            Incident::RegistryFallback => &["registry_fallback", "alone"],
-            Incident::Referral => &["referral"],
-            Incident::Lease => &["lease"],
-        };
-        names.iter().for_each(|event| _ = self.decisions.get_or_create(&IncidentLabel { event }).inc());
+        for (_, event) in INCIDENTS.into_iter().filter(|(known, _)| *known == incident) {
+            self.decisions.get_or_create(&IncidentLabel { event }).inc();
+        }
     }
 
     pub(crate) fn set_registry_pieces(&self, cause: ReadCause, total: u64) {
-        let cause = match cause {
-            ReadCause::Home => "home",
-            ReadCause::Lease => "lease",
-            ReadCause::Takeover => "takeover",
-            ReadCause::Fallback => "fallback",
-            ReadCause::Proof => "proof",
-            ReadCause::Relay => "relay",
-            _ => "alone",
-        };
+        let cause = CAUSES.into_iter().find(|(known, _)| *known == cause).map_or("alone", |(_, name)| name);
         let counter = self.registry_pieces.get_or_create(&CauseLabel { cause });
         counter.inc_by(total.saturating_sub(counter.get()));
     }
@@ -209,6 +273,20 @@ impl Metrics {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn documented_causes_and_events_start_at_zero() {
+        let text = Metrics::new().text();
+        for label in ["cause", "event"] {
+            let lines = include_str!("../../docs/reference/metrics.md").lines();
+            let rows = lines.skip_while(|line| !line.starts_with(&format!("| `{label}` |"))).skip(2);
+            let values: Vec<&str> = rows.map_while(|row| row.split('`').nth(1)).collect();
+            assert!(!values.is_empty());
+            for value in values {
+                assert!(text.contains(&format!("_total{{{label}=\"{value}\"}} 0")), "{value}: {text}");
+            }
+        }
+    }
 
     #[test]
     fn metrics_have_prefix_help_and_docs() {

@@ -35,7 +35,7 @@ use crate::upstream::Upstreams;
 use failures::Failures;
 use join::Reported;
 use overview::Overview;
-use summary::{Fetching, MAX_TRANSFERS, MAX_UNREADABLE, Summary, Symptoms};
+use summary::{Fetching, MAX_SLOW_PEERS, MAX_TRANSFERS, MAX_UNREADABLE, Summary, Symptoms};
 
 pub(crate) const SUMMARY: PeerRoute = DocumentRequest::Summary.route();
 
@@ -189,6 +189,12 @@ impl Status {
         self.tasks.blocking(move || own.sum_up()).await
     }
 
+    fn slow_peers(&self) -> Vec<String> {
+        let slow = self.driver.slow_peers();
+        let members = self.peers.members().1.into_iter().filter(|member| slow.contains(&member.peer()));
+        members.take(MAX_SLOW_PEERS).map(|member| member.address.to_string()).collect()
+    }
+
     /// Blocks: it visits every cached blob.
     fn sum_up(&self) -> Summary {
         let metrics = &self.metrics;
@@ -221,6 +227,7 @@ impl Status {
             room: self.store.room(),
             problems,
             unreadable,
+            slow_peers: self.slow_peers(),
             names: self.names.all(),
             held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
             fetching: fetching.collect(),

@@ -19,6 +19,7 @@ mod registry_reads;
 mod sparse;
 mod start_gate;
 mod state;
+mod stopwatch;
 mod storing;
 mod tombstones;
 mod uploads;
@@ -301,6 +302,7 @@ impl Driver {
             .scheduler
             .registry_pieces()
             .for_each(|(cause, total)| self.metrics.set_registry_pieces(cause, total));
+        self.metrics.slow_peers.set(self.slow_peers().len() as i64);
         self.metrics.incomplete.set(self.backfill.pending() as i64);
     }
 
@@ -341,6 +343,11 @@ impl Driver {
         let state = &mut *self.state();
         state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
+    }
+
+    /// Returns the members that this node passes over.
+    pub(crate) fn slow_peers(&self) -> Vec<Peer> {
+        self.state().scheduler.slow_peers(self.now())
     }
 
     /// Whether readers of this node are waiting for pieces.

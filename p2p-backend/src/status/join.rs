@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use nydus_control::socket::status::{Cluster, Item, Node, Problem, Traffic, Transfer};
+use nydus_control::socket::status::{Cluster, Item, Node, NodeState, Problem, Traffic, Transfer};
 
 use super::summary::Summary;
 use crate::names::{Key, MIN_SIZE, Name, Rank};
@@ -65,6 +65,7 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         }
         problems.extend(texts.into_iter().map(|text| Problem { node, text }));
     }
+    problems.extend(slow_nodes(all));
     items.retain(|item| !item.held.is_empty());
     items.sort_by_cached_key(|item| (std::cmp::Reverse(item.size), item.name.clone()));
     let more_items = items.len().saturating_sub(MAX_ITEMS);
@@ -80,6 +81,27 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     };
     let saved = traffic.served.saturating_sub(traffic.origin);
     Cluster { nodes: nodes(all), traffic, saved, items, more_items, transfers, problems, ..Cluster::default() }
+}
+
+/// Names the nodes that their peers pass over. One that is down has a problem already.
+fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
+    let witnesses_of = |slow: &Reported| -> Vec<usize> {
+        (0..all.len()).filter(|at| all[*at].summary.slow_peers.contains(&slow.node.address)).collect()
+    };
+    let witnesses: Vec<Vec<usize>> = all.iter().map(witnesses_of).collect();
+    let problem = |(node, own): (usize, &Vec<usize>)| {
+        // To a slow node all others seem slow.
+        let peers = match own.iter().filter(|witness| witnesses[**witness].len() <= own.len()).count() {
+            0 => return None,
+            1 => "1 peer passes".to_owned(),
+            count => format!("{count} peers pass"),
+        };
+        let text = format!(
+            "is slow or does not deliver, so {peers} it over; check its link, load, disk and route to the registry"
+        );
+        matches!(all[node].node.state, NodeState::Ready | NodeState::Older).then_some(Problem { node, text })
+    };
+    witnesses.iter().enumerate().filter_map(problem).collect()
 }
 
 fn nodes(all: &[Reported]) -> Vec<Node> {
@@ -127,6 +149,19 @@ mod tests {
 
     fn reported(summary: &Value) -> Reported {
         Reported { node: Node::default(), summary: Summary::decode(summary.to_string().as_bytes()).unwrap() }
+    }
+
+    #[test]
+    fn slow_node_is_named_and_its_complaints_are_not() {
+        let node = |(address, slow): (&str, &[&str])| Reported {
+            node: Node { address: address.into(), ..Node::default() },
+            ..reported(&json!({"slow_peers": slow}))
+        };
+        let mut all = [("a", &["c"][..]), ("b", &["c", "gone"]), ("c", &["a", "b"])].map(node);
+        let problems = join(&all, false).problems;
+        assert!(matches!(&problems[..], [Problem { node: 2, text }] if text.contains("2 peers")), "{problems:?}");
+        all[2].node.state = NodeState::Leaving;
+        assert_eq!(join(&all, false).problems, []);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::names::{Key, MAX_BLOBS, MAX_NAMES, Name, shortened};
 pub(super) const MAX_BYTES: usize = 3 << 20;
 const MAX_PROBLEMS: usize = 8;
 pub(super) const MAX_UNREADABLE: usize = 3;
+pub(super) const MAX_SLOW_PEERS: usize = 64;
 pub(super) const MAX_TRANSFERS: usize = 64;
 
 /// JSON, so that releases can add to it.
@@ -27,6 +28,8 @@ pub(super) struct Summary {
     pub(super) problems: Vec<String>,
     /// Some images whose reads have failed, which is then the first problem. They may be private.
     pub(super) unreadable: Vec<String>,
+    /// The addresses of the members that it passes over.
+    pub(super) slow_peers: Vec<String>,
     pub(super) names: Vec<Name>,
     /// The cached bytes of its largest blobs.
     pub(super) held: HashMap<Key, u64>,
@@ -47,6 +50,7 @@ impl Summary {
         summary.problems.truncate(MAX_PROBLEMS);
         summary.unreadable.truncate(MAX_UNREADABLE);
         summary.fetching.truncate(MAX_TRANSFERS);
+        summary.slow_peers.truncate(MAX_SLOW_PEERS);
         summary.names.truncate(MAX_NAMES);
         summary.problems.iter_mut().for_each(|text| *text = text.chars().take(1000).collect());
         let texts = summary.names.iter_mut().map(|name| &mut name.text);

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::Driver;
 use super::context::{ENDLESS, FetchContext};
 use super::readers::{Held, LocalReader};
+use super::stopwatch::Stopwatch;
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
@@ -75,6 +76,7 @@ impl Authorizer {
         context: &Arc<FetchContext>,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Arc<UpstreamError>> {
+        let _wait = Stopwatch::start(&self.driver.metrics.waits.access, context);
         // A request that came through a mirror must not share a check that may be waiting for that mirror.
         if let Some(first) = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context))
             && !self.driver.start_gate.holds(context)

@@ -21,6 +21,7 @@ use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
+use super::stopwatch::Stopwatch;
 use super::verification::{Hasher, Rejection, Verification};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
@@ -64,6 +65,8 @@ pub(crate) struct BlobReader {
     hasher: Option<Hasher>,
     /// Its range is long enough to bypass the page cache.
     is_long: bool,
+    /// For the current piece, unless that was cached. It pauses while the caller takes bytes.
+    wait: Option<Stopwatch>,
 }
 
 impl BlobReader {
@@ -104,6 +107,7 @@ impl BlobReader {
             direct,
             verification: Verification::None,
             hasher: None,
+            wait: None,
             is_long: end - at >= uncached::MIN_SIZE as u64,
         }
     }
@@ -144,6 +148,7 @@ impl BlobReader {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         while self.at < self.end {
             let piece = self.at / PIECE;
+            self.time_wait(piece);
             if self.looked != Some(piece) {
                 self.look_ahead(piece).await?;
             }
@@ -204,11 +209,23 @@ impl BlobReader {
             }
             self.at += bytes.len() as u64;
             self.tries = 0;
+            self.wait.iter_mut().for_each(Stopwatch::pause);
+            self.wait.take_if(|_| self.at == extent.end.min(self.end));
             self.hasher.take_if(|_| self.at == self.pin.size()).into_iter().for_each(Hasher::matched);
             return Ok(Some(bytes));
         }
         self.held.clear();
         Ok(None)
+    }
+
+    fn time_wait(&mut self, piece: u64) {
+        match &mut self.wait {
+            Some(wait) => wait.resume(),
+            None if self.held.contains_key(&piece) || self.pin.ready(piece).is_none() => {
+                self.wait = Stopwatch::start(&self.driver.metrics.waits.piece, &self.context);
+            }
+            None => {}
+        }
     }
 
     /// Checks the next bytes. Returns false if their piece has gone meanwhile.
@@ -242,6 +259,8 @@ impl BlobReader {
     pub(crate) async fn skip(mut self) -> Result<(), Arc<UpstreamError>> {
         while self.at < self.end {
             let piece = self.at / PIECE;
+            self.wait = None;
+            self.time_wait(piece);
             self.look_ahead(piece).await?;
             let extent = self.pin.extent(piece);
             self.at = extent.end.min(self.end);

@@ -136,6 +136,7 @@ impl Source {
         shared: &Facilities,
     ) -> Result<Arc<Self>, PrepareError> {
         let link = links.get(Upstream::Registry, &Origin::upstream_of(&entry.name)).expect("every source has a link");
+        shared.metrics.add_source(&entry.name);
         let received = shared.metrics.fetched.get_or_create(&NameLabel::new(&entry.name)).clone();
         let url = entry.url().expect("it was checked when the configuration was loaded");
         Ok(Arc::new(Self {

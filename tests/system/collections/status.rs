@@ -1,5 +1,6 @@
 //! Preheating of models and files, and what the status page and `nydusctl top` then show.
 
+use nix::sys::signal::{Signal, kill};
 use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::hub::TOKEN;
 use nydus_tests::needs::{met, program, skip_optional};
@@ -110,6 +111,40 @@ fn page_adds_up_and_hides_private_names() -> Result<()> {
     let status = third.await_status(|status| status["problems"][0].is_object())?;
     let node = &status["nodes"][status["problems"][0]["node"].as_u64().context("a node")? as usize];
     ensure!(node["state"] == "down" && node["address"] == site.seeds[1], "{status}");
+    Ok(())
+}
+
+#[test]
+fn only_waits_for_uncached_pieces_are_timed() -> Result<()> {
+    let mut site = Site::new("waits")?;
+    let [node] = site.cluster([""])?;
+    site.files.put("/public/a", &Content::noise(1, 3 * MIB));
+    site.files.put("/public/b", &Content::noise(2, 3 * MIB));
+    node.run(&["preheat", &format!("{}/public/a", site.files.server.url())])?;
+    for (path, waits) in [("/files/data/a", 0), ("/files/data/b", 3)] {
+        ensure!(node.get(path, &[])?.status == 200);
+        let found = node.metric("nydus_p2p_reader_wait_seconds_count{stage=\"piece\"}");
+        ensure!(found == waits, "{found} waits after {path}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "it must look before the peer is tried again"]
+fn top_names_a_slow_peer() -> Result<()> {
+    let mut site = Site::new("slow-peer")?;
+    let [reader, slow] = site.cluster(["", ""])?;
+    kill(slow.mirror.pid(), Signal::SIGSTOP)?;
+    let mut number = 0;
+    reader.mirror.until("a file whose home node is stopped", || {
+        number += 1;
+        site.files.put(&format!("/public/{number}"), &Content::noise(number, 2 * MIB));
+        ensure!(reader.get(&format!("/files/data/{number}"), &[])?.status == 200);
+        Ok(reader.metric("nydus_p2p_swarm_slow_peers") == 1)
+    })?;
+    kill(slow.mirror.pid(), Signal::SIGCONT)?;
+    let top = reader.run(&["top", "--root", "none"])?;
+    ensure!(top.lines().any(|line| line.contains(&site.seeds[1]) && line.contains("is slow")), "{top}");
     Ok(())
 }
 
