@@ -8,6 +8,7 @@ pub(crate) mod abandonment;
 mod authorize;
 pub(crate) mod blob_reader;
 pub(crate) mod context;
+mod expiry;
 pub(crate) mod filling;
 mod inflight;
 mod peer_requests;
@@ -96,6 +97,7 @@ pub(crate) struct Driver {
     refuting: Mutex<HashMap<Digest, CancellationToken>>,
     drained: Notify,
     fills: filling::Fills,
+    expiries: expiry::Expiries,
     start_gate: start_gate::StartGate,
 }
 
@@ -138,6 +140,7 @@ impl Driver {
             refuting: Mutex::default(),
             drained: Notify::new(),
             fills: filling::Fills::default(),
+            expiries: expiry::Expiries::default(),
         })
     }
 

@@ -17,6 +17,7 @@ use nydus_scheduler::protocol::Urgency;
 
 use super::Driver;
 use super::context::FetchContext;
+use super::expiry::Expiry;
 use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
 use super::readers::Held;
@@ -48,6 +49,7 @@ pub(crate) struct BlobReader {
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
     far: ReadAhead,
+    expiry: Option<Expiry>,
     /// Keeps the next pieces in the cache until they are read.
     hold: Hold,
     /// The piece at which read-ahead last ran.
@@ -91,6 +93,7 @@ impl BlobReader {
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
         let far = ReadAhead::new(&driver, &pin, &context, end);
         Self {
+            expiry: Expiry::watch(&driver, &context),
             driver,
             pin,
             context,
@@ -146,6 +149,16 @@ impl BlobReader {
 
     /// Returns the next bytes, or none at the end. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
+        let expiry = self.expiry.clone();
+        let piece = self.at / PIECE;
+        tokio::select! {
+            biased;
+            next = self.next_bytes() => next,
+            Some(refusal) = async { expiry?.blocks(piece).await } => Err(refusal),
+        }
+    }
+
+    async fn next_bytes(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         while self.at < self.end {
             let piece = self.at / PIECE;
             self.time_wait(piece);

@@ -139,7 +139,9 @@ impl Transfer {
                 _ => ReadEnd::Failed,
             };
             if self.request.upstream == Upstream::Registry {
-                state.note_error(self.request.object, &Arc::new(error));
+                let error = Arc::new(error);
+                self.driver.expiries.note(&self.context.access, &error);
+                state.note_error(self.request.object, &error);
             }
             end
         });

@@ -148,6 +148,43 @@ fn killed_node_fails_no_other_read() {
 }
 
 #[test]
+#[ignore = "compares a time with the seconds for which the scheduler would wait"]
+fn expired_token_ends_the_response() {
+    const RENEWED: &str = "Bearer renewed";
+    let content = random_bytes(60_000_000);
+    let path = blob_path("secret/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    registry.only(ANY, TOKEN);
+    registry.set(Mode::Gated);
+    let nodes = cluster(&registry, 3);
+    let pull = |node: &Node| {
+        let mut stream = std::net::TcpStream::connect(&node.listen).unwrap();
+        write!(stream, "GET {path} HTTP/1.0\r\nAuthorization: {TOKEN}\r\n\r\n").unwrap();
+        let mut buffer = vec![0; 1 << 20];
+        let mut got = 0;
+        let mut last = Instant::now();
+        while let Ok(length @ 1..) = stream.read(&mut buffer) {
+            got += length;
+            last = Instant::now();
+        }
+        assert!(got < content.len() && last.elapsed() < Duration::from_secs(1), "{got} bytes, {:?}", last.elapsed());
+    };
+    std::thread::scope(|scope| {
+        for node in &nodes {
+            scope.spawn(|| pull(node));
+        }
+        for node in &nodes {
+            node.wait_for_metric("nydus_p2p_auth_checks_total{result=\"granted\"}", 1).unwrap();
+        }
+        wait::until("the first bytes", || registry.sent() > 0).unwrap();
+        registry.only(ANY, RENEWED);
+        registry.open_gate();
+    });
+    assert_eq!(nodes[0].get_as(&path, TOKEN).0, 401);
+    assert!(nodes[0].get_as(&path, RENEWED) == (200, content.to_vec()));
+}
+
+#[test]
 fn caller_token_authorizes_only_its_caller() {
     let content = random_bytes(9_000_000);
     let path = blob_path("secret/repo", &content);
