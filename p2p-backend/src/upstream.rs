@@ -198,6 +198,9 @@ impl Upstreams {
         let status = answer.status();
         let headers = answer.headers().clone();
         let mut body = link.client.http().body(answer);
+        if call.whole && via == Upstream::Registry {
+            link.allow_for_pauses(&mut body);
+        }
         let is_check = call.authorizes && part.is_some() && remote.authorizes_by_reads();
         if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
             let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
@@ -327,6 +330,9 @@ impl Upstreams {
             Err(error) => {
                 let error = UpstreamError::of(&link.name, error.into());
                 link.note(&error, &answer.path);
+                if matches!(error, UpstreamError::Silent { .. }) {
+                    link.note_pause();
+                }
                 Err(error)
             }
         }

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use nydus_registry::http::Body;
 use nydus_registry::registry::Client;
 use prometheus_client::metrics::counter::Counter;
 
@@ -14,6 +15,10 @@ use crate::origin::error::UpstreamError;
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 /// Log throttle per upstream: during an outage every request fails.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// For this long after a body has timed out, whole blobs may pause so many times longer.
+const PAUSE_MEMORY: Duration = Duration::from_secs(300);
+const PAUSE_FACTOR: u32 = 3;
 
 /// Counts received bytes: by the kind of upstream, and for a source by its name.
 #[derive(Debug)]
@@ -45,6 +50,8 @@ pub(super) struct Link {
     pub(super) received: Option<Counter>,
     /// The end of the backoff.
     unreachable_until: Mutex<Option<Instant>>,
+    /// When a body has last timed out.
+    last_pause: Mutex<Option<Instant>>,
     /// When a failure was last logged.
     last_logged: Mutex<Option<Instant>>,
     /// The last failure, without the name of what was read.
@@ -64,6 +71,7 @@ impl Link {
             may_be_mirror: false,
             unreachable_until: Mutex::default(),
             last_logged: Mutex::default(),
+            last_pause: Mutex::default(),
             problem: Mutex::default(),
         }
     }
@@ -97,6 +105,18 @@ impl Link {
         {
             let advice = error.advice();
             tracing::warn!(upstream = %self.name, what, "could not read upstream: {error}{advice}");
+        }
+    }
+
+    pub(super) fn note_pause(&self) {
+        *self.last_pause.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// A new connection mends one that is stuck. If that pauses too, the upstream does so by habit, and only waiting helps.
+    pub(super) fn allow_for_pauses(&self, body: &mut Body) {
+        let last_pause = *self.last_pause.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_pause.is_some_and(|pause| pause.elapsed() < PAUSE_MEMORY) {
+            body.wait_longer(PAUSE_FACTOR);
         }
     }
 

@@ -31,6 +31,12 @@ impl fmt::Debug for Body {
 }
 
 impl Body {
+    /// Multiplies the stall timeout.
+    #[doc(hidden)]
+    pub fn wait_longer(&mut self, factor: u32) {
+        self.stall = self.stall.saturating_mul(factor);
+    }
+
     /// Returns the next bytes, or `None` at the end. Cancel-safe. A body shorter than its declared length is [`HttpError::Broken`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
         if self.peeked.is_empty() { self.receive().await } else { Ok(Some(std::mem::take(&mut self.peeked).into())) }
