@@ -14,6 +14,7 @@ mod inflight;
 mod peer_requests;
 mod piece_budget;
 pub(crate) mod rate_limit;
+mod reach;
 mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
@@ -26,6 +27,7 @@ mod tombstones;
 mod uploads;
 pub(crate) mod verification;
 pub(crate) mod view;
+mod writes;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -39,7 +41,7 @@ use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{OutgoingId, ReaderId, Verdict};
 use nydus_scheduler::protocol::{Sum, Urgency};
 use nydus_scheduler::{Access, AuthCache, Command, Event, Object, Peer, PieceState, Scheduler, Time};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::attestations::Attestations;
@@ -62,6 +64,7 @@ use filling::Filler;
 use inflight::{Entry, Owner};
 use peer_requests::Requester;
 use rate_limit::Limits;
+use reach::ConnectChecks;
 use readers::{Held, LocalReader};
 use sparse::{Backfill, urgent_part};
 use state::DriverState;
@@ -69,9 +72,7 @@ use storing::Storer;
 use tombstones::{Eraser, Tombstones};
 use uploads::Uploader;
 use verification::Checker;
-
-/// Complete pieces that wait for the disk before reads of upstreams pause.
-const PENDING_WRITES: u32 = 32;
+use writes::Writes;
 
 #[derive(Debug)]
 pub(crate) struct Driver {
@@ -90,7 +91,8 @@ pub(crate) struct Driver {
     tombstones: Tombstones,
     limits: Limits,
     backfill: Backfill,
-    writes: Arc<Semaphore>,
+    writes: Writes,
+    connect_checks: ConnectChecks,
 
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
@@ -135,7 +137,8 @@ impl Driver {
             epoch: Instant::now(),
             limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
             backfill: Backfill::new(),
-            writes: Arc::new(Semaphore::new(PENDING_WRITES as usize)),
+            writes: Writes::new(),
+            connect_checks: ConnectChecks::default(),
             proofs_changed: Notify::new(),
             refuting: Mutex::default(),
             drained: Notify::new(),
@@ -217,6 +220,9 @@ impl Driver {
             if let Event::Lost { object, piece } = &event {
                 self.forget_proof(state, &object.0, *piece);
             }
+            if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
+                state.scheduler.cannot_store(self.now());
+            }
             let mut commands = state.scheduler.step(self.now(), event);
             // Requests to peers last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
@@ -230,10 +236,15 @@ impl Driver {
         }
     }
 
-    fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
+    /// Reports what is no [`Event`], and carries out the commands.
+    fn tell(self: &Arc<Self>, report: impl FnOnce(&mut Scheduler, Time) -> Vec<Command>) {
         let state = &mut *self.state();
-        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.execute(state, command));
+        report(&mut state.scheduler, self.now()).into_iter().for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
+    }
+
+    fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
+        self.tell(|scheduler, now| scheduler.connecting(now, outgoing));
     }
 
     async fn run_timers(self: Arc<Self>) {
@@ -324,7 +335,7 @@ impl Driver {
     pub(crate) async fn finish(&self, end: tokio::time::Instant) {
         let stored = async {
             self.backfill.drain().await;
-            self.writes.acquire_many(PENDING_WRITES).await
+            self.writes.finished().await;
         };
         if tokio::time::timeout_at(end, stored).await.is_err() {
             tracing::info!("incomplete pieces dropped: the registry did not send their rest in time");
@@ -343,9 +354,7 @@ impl Driver {
 
     /// Quarantines a peer that has signed false checksums of `object`.
     pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
-        let state = &mut *self.state();
-        state.scheduler.distrust(self.now(), peer, object).into_iter().for_each(|command| self.execute(state, command));
-        self.feed_all(state, []);
+        self.tell(|scheduler, now| scheduler.distrust(now, peer, object));
     }
 
     /// Returns the members that this node passes over.

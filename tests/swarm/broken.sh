@@ -35,6 +35,7 @@ rule hash 10 3 "lie: WrongBytes" "hash does not match"
 rule grant 10 3 strangers "unauthorized reader"
 rule silence 10 3 "lie: Stalls" "until the slowest"
 rule promises 10 5 "lie: Promises" "until the slowest"
+rule clock 10 5 "lie: Drips" "until the slowest"
 rule lease 10 5 "unused leases" "until the slowest"
 rule withdraw 60 5 "late eviction" "deleted it"
 rule evidence 20 10 "lie: FalseAttestation" quarantine

@@ -19,7 +19,7 @@ const HANDSHAKE: u8 = 6;
 /// The kernel answers the first of them.
 const SYN: u8 = HANDSHAKE;
 /// The daemon's limits, in microseconds.
-const CONNECT_TIMEOUT: u64 = 3_000_000;
+pub(crate) const CONNECT_TIMEOUT: u64 = 3_000_000;
 pub(crate) const WRITE_TIMEOUT: u64 = 10_000_000;
 
 impl World<'_> {

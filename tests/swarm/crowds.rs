@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_swarm::limits::CROWD;
+use nydus_swarm::sickness::Case;
 use nydus_swarm::{Limits, LivelockDetector, Outcome, Scenario, find_cycle};
 
 /// Runs seeds on all cores; returns their outcomes.
@@ -125,6 +126,15 @@ fn slow_links_and_cpus_bound_egress() {
 #[ignore = "takes minutes: make test-all"]
 fn slow_links_of_32_bound_egress() {
     on_shared_processors(32, 3);
+}
+
+#[test]
+fn one_sick_node_slows_no_other() {
+    for seed in 0..seeds(40, 100) {
+        let case = Case::draw(seed);
+        let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
+        assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
+    }
 }
 
 #[test]

@@ -43,6 +43,8 @@ pub(crate) enum Job {
         call: u64,
         left: u8,
     },
+    /// The driver has found the registry out of reach.
+    CannotConnect,
     Write(u64),
     Read(u64),
     /// A call has failed without a response.

@@ -34,6 +34,8 @@ impl World<'_> {
                 self.outcome.unavoidable += self.on_one_side_only();
                 self.break_cut();
             }
+            Fault::Sicken => self.sicken(at),
+            Fault::RegistryRate(rate) => self.registry.link.rate = *rate,
             Fault::Heal => self.nodes.iter_mut().for_each(|node| node.side = 0),
             Fault::UpdateViews => self.update_views(false),
             Fault::Registry(registry_mode) => {
@@ -107,7 +109,7 @@ impl World<'_> {
             let node = &mut self.nodes[number];
             node.alive = false;
             node.silent = number % 2 == 0;
-            if node.done.is_none() && node.attack.is_none() {
+            if node.done.is_none() && node.counts() {
                 self.unfinished -= 1;
             }
             let silent = node.silent;

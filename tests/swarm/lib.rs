@@ -25,6 +25,7 @@ pub mod reader;
 mod reads;
 pub mod registry;
 pub mod scenario;
+pub mod sickness;
 mod stream;
 mod streams;
 pub mod world;

@@ -77,6 +77,12 @@ impl Limits {
             "long distances" => {
                 Self { egress: 1.05, seconds: by_size(25.0, 35.0), messages: 12.0, stall: MAX_PAUSE, ..CROWD }
             }
+            // Keepalives flow all the time.
+            "late registry" | "late registry, tokens" => {
+                Self { egress: 1.05, seconds: 65.0, messages: 200.0, stall: 35.0, ..CROWD }
+            }
+            // The rest takes 13.4 s to leave the registry.
+            "registry slows down" => Self { egress: 1.25, seconds: 18.0, messages: 30.0, stall: 5.0, ..CROWD },
             "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(4.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
+use nydus_swarm::sickness::Case;
 use nydus_swarm::{Limits, Outcome, Scenario};
 
 /// Simulates a P2P cluster.
@@ -22,6 +23,9 @@ struct Options {
     /// Prints every event and command of the schedulers.
     #[arg(long)]
     trace: bool,
+    /// Draws a cluster with one sick node for each seed, instead of running scenarios.
+    #[arg(long)]
+    sick: bool,
     /// Seeds.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
@@ -43,6 +47,9 @@ fn main() -> ExitCode {
     let options = Options::parse();
     if let Some(path) = &options.plot {
         return plot(path, options.nodes, options.seeds);
+    }
+    if options.sick {
+        return sick(&options);
     }
     let mut scenarios = vec![Scenario::crowd(options.nodes)];
     if let Some(name) = &options.scenario {
@@ -98,6 +105,28 @@ fn main() -> ExitCode {
         }
     }
     if bad > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+fn sick(options: &Options) -> ExitCode {
+    let mut code = ExitCode::SUCCESS;
+    for seed in options.first..options.first + options.seeds {
+        let case = Case::draw(seed);
+        let healthy = case.scenario(false).run(seed);
+        let sick = Scenario { trace: options.trace, ..case.scenario(true) }.run(seed);
+        sick.trace.iter().for_each(|line| println!("{line}"));
+        println!(
+            "seed {seed}, {case:?}: {:.2} s and {:.2}x, healthy {:.2} s and {:.2}x",
+            sick.slowest_seconds(),
+            sick.egress_ratio(),
+            healthy.slowest_seconds(),
+            healthy.egress_ratio()
+        );
+        for exceeded in Case::exceeded(&healthy, &sick) {
+            println!("  WRONG: {exceeded}");
+            code = ExitCode::FAILURE;
+        }
+    }
+    code
 }
 
 /// Runs crowds of ten, a hundred and so on, and plots the worst seed of each.

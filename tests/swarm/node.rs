@@ -9,6 +9,7 @@ use nydus_scheduler::{Peer, Scheduler};
 use crate::attack::Attack;
 use crate::pool::Pool;
 use crate::reader::BlobReader;
+use crate::sickness::Sickness;
 
 /// The corruption of a piece; zero is intact.
 pub type Taint = u8;
@@ -67,6 +68,12 @@ pub struct Node {
     pub side: u8,
     /// Its attack, if it is malicious.
     pub attack: Option<Attack>,
+    /// What is wrong with it.
+    pub sickness: Option<Sickness>,
+    /// It reads nothing.
+    pub idle: bool,
+    /// Objects that it has begun to read.
+    pub opened: u32,
     /// Whether its disk is full.
     pub full: bool,
     /// The creation time of its view.
@@ -109,6 +116,9 @@ impl Node {
             side: 0,
             attack: None,
             full: false,
+            sickness: None,
+            idle: false,
+            opened: 0,
             viewed: 0,
             known_peers: BTreeSet::new(),
             began: None,
@@ -121,6 +131,11 @@ impl Node {
             unlinked: BTreeMap::new(),
             pools: BTreeMap::new(),
         }
+    }
+
+    /// Whether the run waits for its reader.
+    pub(crate) fn counts(&self) -> bool {
+        self.attack.is_none() && self.sickness.is_none() && !self.idle
     }
 
     /// Returns how many bytes of a piece it can send, and the piece if it is complete.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use nydus_scheduler::grid::{GROUP, PIECE, Pieces};
 use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Event, MAX_READ_PIECES, Object};
+use nydus_scheduler::{Event, MAX_READ_PIECES, Object, Time};
 
 use crate::attack::{Attack, silent};
 use crate::event::{Job, SimEvent};
@@ -59,12 +59,19 @@ impl World<'_> {
             self.schedule(now + 100_000, SimEvent::Work(number, Job::Begin));
             return;
         }
-        if self.nodes[number].attack.is_some_and(silent) {
+        if self.nodes[number].attack.is_some_and(silent) || self.nodes[number].idle {
             return;
         }
-        self.nodes[number].readers = (0..scenario.objects).map(|name| (name, BlobReader::default())).collect();
+        (0..scenario.objects.min(scenario.at_once)).for_each(|_| self.begin_blob(number));
+    }
+
+    fn begin_blob(&mut self, number: usize) {
+        let node = &mut self.nodes[number];
+        let name = node.opened;
+        node.opened += 1;
+        node.readers.insert(name, BlobReader::default());
         // Until its caller is authorized, a reader wants only the first group.
-        (0..scenario.objects).for_each(|name| self.want(number, name, 0..GROUP.min(scenario.pieces)));
+        self.want(number, name, 0..GROUP.min(self.scenario.pieces));
     }
 
     /// Subscribes to pieces.
@@ -142,6 +149,8 @@ impl World<'_> {
         }
         self.outcome.pieces += 1;
         if node.full {
+            node.scheduler.cannot_store(Time(now));
+
             // It is passed on from memory for a while.
             self.notify(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
         }
@@ -216,7 +225,9 @@ impl World<'_> {
         if scenario.is_urgent(name) {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
         }
-        if node.readers.is_empty() {
+        if node.opened < scenario.objects {
+            self.begin_blob(number);
+        } else if node.readers.is_empty() {
             self.finish_reader(number);
         }
         ahead.for_each(|(want, _)| self.step(number, Event::Unwant { want }));
@@ -240,7 +251,7 @@ impl World<'_> {
             return;
         }
         node.done = Some(self.now);
-        if node.attack.is_none() {
+        if node.counts() {
             self.unfinished -= 1;
         }
         for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {

@@ -8,12 +8,17 @@ use nydus_scheduler::port::{Credential, End, ReadEnd, ReadRequest, RegistryReadI
 use nydus_scheduler::protocol::PieceAttestation;
 
 use crate::attack::Attack;
-use crate::event::SimEvent;
+use crate::calls::CONNECT_TIMEOUT;
+use crate::event::{Job, SimEvent};
 use crate::host::Cost;
 use crate::node::{Stored, peer, sum};
 use crate::registry::RegistryMode;
+use crate::sickness::Sickness;
 use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::{World, object_number};
+
+/// Microseconds after which the driver knows that the registry takes no connection.
+const CONNECT_CHECK: u64 = 450_000;
 
 impl World<'_> {
     /// Returns how long the registry takes to answer a node without a body.
@@ -24,6 +29,13 @@ impl World<'_> {
     pub(crate) fn read(&mut self, node: usize, request: ReadRequest) {
         let ReadRequest { reading, object, pieces, offset, credential, .. } = request;
         let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
+        if self.nodes[node].sickness == Some(Sickness::NoRoute) {
+            self.schedule(self.now + CONNECT_CHECK, SimEvent::Work(node, Job::CannotConnect));
+            return self.notify(self.now + CONNECT_TIMEOUT, node, Event::ReadEnded { reading, end: ReadEnd::Failed });
+        }
+        if self.nodes[node].sickness.is_some() {
+            self.read_by_sick_nodes.extend(pieces.clone().map(|piece| (object, piece)));
+        }
         self.registry.requests += 1;
         let there = self.nodes[node].coming.get(&(object, first)).copied().unwrap_or(0);
         if offset > there {

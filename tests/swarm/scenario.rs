@@ -8,6 +8,7 @@ use crate::attack::Attack;
 use crate::host::Host;
 use crate::net::{GIGABIT, MEGABIT};
 use crate::registry::RegistryMode;
+use crate::sickness::Sickness;
 use crate::world::World;
 
 /// An injected fault.
@@ -32,12 +33,16 @@ pub enum Fault {
         /// The share.
         share: f64,
     },
+    /// The outliers get the scenario's sickness.
+    Sicken,
     /// The partition heals.
     Heal,
     /// The membership protocol updates all views.
     UpdateViews,
     /// The registry changes its behaviour.
     Registry(RegistryMode),
+    /// Its link gets this many bytes per second.
+    RegistryRate(u64),
     /// A node deletes everything.
     Evict {
         /// The node's number.
@@ -65,6 +70,10 @@ pub struct Scenario {
     pub spread: u64,
     /// Objects.
     pub objects: u32,
+    /// Objects that a node reads at a time.
+    pub at_once: u32,
+    /// Nodes that read nothing, the outliers first.
+    pub idle: usize,
     /// Pieces per object.
     pub pieces: u32,
     /// The urgency of the reads.
@@ -75,10 +84,12 @@ pub struct Scenario {
     pub host: Option<Host>,
     /// Bytes per second of each node's link.
     pub rate: u64,
-    /// The number of nodes to which the next four fields apply.
+    /// The number of nodes to which the next five fields apply.
     pub outliers: usize,
     /// Bytes per second of their links.
     pub slow: Option<u64>,
+    /// Their sickness. Their own readers do not count then.
+    pub sickness: Option<Sickness>,
     /// Their attack.
     pub attack: Option<Attack>,
     /// Their disk is full.
@@ -134,6 +145,9 @@ impl Scenario {
             spread: SECOND,
             objects: 1,
             pieces: 100,
+            at_once: u32::MAX,
+            idle: 0,
+            sickness: None,
             urgency: Urgency::Demand,
             urgent: 0,
             host: None,
@@ -240,6 +254,24 @@ impl Scenario {
             },
             Self { slow: Some(GIGABIT / 20), outliers: some(20), ..crowd("slow nodes") },
             Self { registry_rate: GIGABIT / 2, registry_latency: 300_000, ..crowd("slow registry") },
+            Self { registry_latency: 15 * SECOND, pieces: 16, limit: 200 * SECOND, ..crowd("late registry") },
+            Self {
+                registry_latency: 15 * SECOND,
+                pieces: 16,
+                limit: 200 * SECOND,
+                registry_mode: RegistryMode::RequiresToken,
+                tokens: true,
+                ..crowd("late registry, tokens")
+            },
+            // The nodes have measured a fast registry by then.
+            Self {
+                objects: 3,
+                at_once: 1,
+                pieces: 16,
+                spread: SECOND / 10,
+                faults: vec![(SECOND / 5, Fault::RegistryRate(20 * MEGABIT))],
+                ..crowd("registry slows down")
+            },
             Self { registry_mode: RegistryMode::RateLimited(10), ..crowd("429") },
             Self {
                 registry_rate: GIGABIT / 2,

@@ -14,7 +14,7 @@ use crate::world::World;
 
 /// Bytes that a task reads or writes before the process turns to the next.
 const BATCH: u64 = 256 << 10;
-/// The driver reports progress after this many bytes, and for peers also after this many microseconds.
+/// The driver reports progress after this many bytes, or after this many microseconds.
 const PROGRESS: u64 = 64 << 10;
 const PROGRESS_TIME: u64 = 50_000;
 
@@ -202,7 +202,7 @@ impl World<'_> {
                 (Packet::End(end), Source::Peer(_)) => self.closed(id, end),
                 (Packet::End(_), Source::Registry(reading)) => self.read_ends(to, reading),
                 (Packet::Segment { piece, end, stored, .. }, _) => {
-                    let is_due = stream.from().is_some() && self.now >= stream.reported_at + PROGRESS_TIME;
+                    let is_due = self.now >= stream.reported_at + PROGRESS_TIME;
                     let reports = is_due || stream.reported.is_none_or(|reported| end >= reported + PROGRESS);
                     if reports {
                         (stream.reported, stream.reported_at) = (Some(end), self.now);

@@ -11,7 +11,7 @@ use nydus_scheduler::protocol::Summary;
 use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
 use crate::call::Call;
-use crate::calls::recode;
+use crate::calls::{CONNECT_TIMEOUT, recode};
 use crate::event::{Job, Scheduled, SimEvent};
 use crate::host::{Cores, Cost};
 use crate::livelock::LivelockDetector;
@@ -20,6 +20,7 @@ use crate::node::{Node, number, peer};
 use crate::outcome::Outcome;
 use crate::registry::{Registry, RegistryMode};
 use crate::scenario::Scenario;
+use crate::sickness::Sickness;
 use crate::stream::Stream;
 
 /// The origin of all objects.
@@ -50,6 +51,8 @@ pub struct World<'s> {
     pub(crate) viewed: u64,
     pub(crate) outcome: Outcome,
     pub(crate) unfinished: usize,
+    /// By object and piece.
+    pub(crate) read_by_sick_nodes: BTreeSet<(u32, u32)>,
 }
 
 /// Returns the object of this number.
@@ -128,6 +131,7 @@ impl<'s> World<'s> {
             viewed: 0,
             outcome: Outcome::default(),
             unfinished: 0,
+            read_by_sick_nodes: BTreeSet::new(),
         };
         world.registry.mode = scenario.registry_mode;
         // Each seed picks other nodes, so that their roles differ.
@@ -138,11 +142,13 @@ impl<'s> World<'s> {
         }
         for node in outliers.iter().take(scenario.outliers) {
             world.nodes[*node].full = scenario.full;
+            world.nodes[*node].sickness = scenario.sickness;
             world.nodes[*node].authorized = !scenario.unauthorized;
             if let Some(rate) = scenario.slow {
                 (world.up[*node].rate, world.down[*node].rate) = (rate, rate);
             }
         }
+        outliers.iter().take(scenario.idle).for_each(|node| world.nodes[*node].idle = true);
         world.begin();
         world
     }
@@ -154,7 +160,7 @@ impl<'s> World<'s> {
             let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
             let join = self.joins(number);
             self.schedule(scenario.epoch + join + within, SimEvent::Work(number, Job::Begin));
-            self.unfinished += usize::from(self.nodes[number].attack.is_none());
+            self.unfinished += usize::from(self.nodes[number].counts());
         }
         for (at, _) in scenario.faults.iter().enumerate() {
             self.schedule(scenario.epoch + scenario.faults[at].0, SimEvent::Fault(at));
@@ -294,6 +300,9 @@ impl<'s> World<'s> {
             Command::Close { incoming } => self.end_call(incoming.0, End::Finished),
             Command::Read(request) => self.read(number, request),
             Command::StopRead { reading } => self.stop_read(number, reading.0),
+            Command::Check { access } if self.nodes[number].sickness == Some(Sickness::NoRoute) => {
+                self.notify(self.now + CONNECT_TIMEOUT, number, Event::Checked { access, verdict: Verdict::Unknown });
+            }
             Command::Check { access } => {
                 let may = self.nodes[number].authorized;
                 let verdict = match self.registry.mode {
@@ -306,7 +315,7 @@ impl<'s> World<'s> {
             }
             Command::Grant { want } => self.granted(number, want),
             Command::Fail { want, why, pieces } => {
-                if self.nodes[number].authorized {
+                if self.nodes[number].authorized && self.nodes[number].sickness != Some(Sickness::NoRoute) {
                     let now = self.now;
                     self.outcome
                         .violation(format!("{now} us: node {number} failed want {} for {pieces:?}: {why:?}", want.0));
@@ -377,6 +386,10 @@ impl<'s> World<'s> {
                 }
                 self.step(number, *event);
             }
+            Job::CannotConnect => {
+                let commands = self.nodes[number].scheduler.cannot_connect(Time(self.now), &ORIGIN.into());
+                self.apply_commands(number, commands);
+            }
             Job::Begin => self.begin_reader(number),
             Job::Advance(object) => self.advance(number, object),
             Job::Flight { call, left } => self.answer_flight(call, left),
@@ -400,7 +413,7 @@ impl<'s> World<'s> {
             for (cause, pieces) in node.scheduler.registry_pieces() {
                 *self.outcome.causes.entry(cause).or_default() += pieces;
             }
-            if !node.alive || node.attack.is_some() {
+            if !node.alive || !node.counts() {
                 continue;
             }
             match (node.began, node.done) {
@@ -415,6 +428,7 @@ impl<'s> World<'s> {
                 }
             }
         }
+        self.outcome.unavoidable += self.bytes_of_sick_nodes();
         times.sort_unstable();
         self.outcome.nodes = times.len();
         self.outcome.slowest = times.last().copied().unwrap_or(0);

@@ -16,6 +16,7 @@
 mod authorities;
 mod body;
 mod certificates;
+mod contact;
 mod curves;
 mod environment;
 mod error;
@@ -39,6 +40,8 @@ use rustls::{ClientConfig, RootCertStore};
 pub use body::Body;
 #[doc(hidden)]
 pub use certificates::{CertificateFile, Certificates};
+#[doc(hidden)]
+pub use contact::Contact;
 pub use error::HttpError;
 pub use pools::Pools;
 #[doc(hidden)]
@@ -249,6 +252,9 @@ impl Http {
                 return Err(loopback_refusal(&url));
             }
             kind = Kind::Remote;
+        }
+        if kind != Kind::Remote && !self.0.is_public_only && self.0.options.proxy == Proxy::Environment {
+            contact::note(self, &url);
         }
         let again = match *request.method() {
             Method::GET | Method::HEAD => request.try_clone(),

@@ -28,6 +28,7 @@ pub(crate) enum Timer {
     Tombstones,
     DeferredCheck(Object),
     Tidy,
+    Clock,
 }
 
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use crate::view::Peer;
 pub(crate) use queue::Downloads;
 pub use reads::ReadCause;
 pub(crate) use reads::{ReadStage, RegistryRead, RegistryReads};
-pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
+pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Promise, Timeout, Wait};
 
 /// How long a peer that could not deliver a piece is not asked for it.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
@@ -148,6 +148,10 @@ pub(crate) struct Attempts {
     pub(crate) next_mirror: usize,
     /// Peers were asked for a replica before a read in place of the home node.
     pub(crate) searched: bool,
+    /// The home node was taken for a holder, and has leased or lost the piece. Once, that leaves it the home node.
+    pub(crate) home_missed: bool,
+    /// A read was given up once because the registry was out of reach. The next one runs to its end.
+    pub(crate) gave_way: bool,
     holder_busy: u32,
     backoff: BTreeMap<Peer, Backoff>,
 }
@@ -250,6 +254,10 @@ impl Download {
 
     pub(crate) fn restrict(&mut self, accepts: Accepts) {
         self.accepts = self.accepts.max(accepts);
+    }
+
+    pub(crate) fn refuse_referrals(&mut self) {
+        self.attempts.referrals = MAX_REFERRALS;
     }
 
     pub(crate) fn refuses_referrals(&self) -> bool {

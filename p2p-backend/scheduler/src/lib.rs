@@ -9,7 +9,7 @@
 //! | `download` | each missing piece and its state; requests to peers; reads of registries |
 //! | `upload` | requests from peers: their queue, and those that wait for a download |
 //! | `directory` | holders, home nodes and leases |
-//! | `peers` | members, their health, backoff and quarantine |
+//! | `peers` | members, their health, lateness, backoff and quarantine |
 //! | `timing` | measured delays and throughput, which lengthen the timeouts |
 //! | `registries` | backoff and prefetch budget towards registries |
 //! | `access`, `readers` | the authorization cache; local readers |

@@ -1,6 +1,7 @@
 //! The other nodes: which exist, and which may be asked.
 
 mod health;
+mod lateness;
 mod unconfirmed;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use crate::context::Context;
 use crate::time::Time;
 use crate::view::{Peer, View};
 use health::PeerHealth;
+use lateness::Lateness;
 use unconfirmed::UnconfirmedPeers;
 
 /// Time for a holder's report to reach a new home node.
@@ -19,6 +21,7 @@ const REPORT_LATENCY: Duration = Duration::from_millis(100);
 pub(crate) struct Peers {
     pub(crate) me: Peer,
     pub(crate) health: PeerHealth,
+    pub(crate) lateness: Lateness,
     pub(crate) unconfirmed: UnconfirmedPeers,
     view: Arc<View>,
     /// Counts views; zero before the first.
@@ -31,8 +34,8 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(me: Peer, now: Time) -> Self {
-        let (health, unconfirmed, view) = Default::default();
-        Self { me, health, unconfirmed, view, epoch: 0, present_since: now, reports_due: now }
+        let (health, lateness, unconfirmed, view) = Default::default();
+        Self { me, health, lateness, unconfirmed, view, epoch: 0, present_since: now, reports_due: now }
     }
 
     pub(crate) fn view(&self) -> &View {
@@ -48,6 +51,7 @@ impl Peers {
         let mut joined = false;
         for member in view.members().iter().filter(|member| self.view.member(&member.peer).is_none()) {
             self.health.mark_reachable(&member.peer);
+            self.lateness.forget(&member.peer);
             joined = true;
         }
         if self.epoch == 0 {
@@ -81,7 +85,7 @@ impl Peers {
 
     /// Whether a request may be sent to a peer now.
     pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
-        *peer != self.me && self.health.usable(peer, now)
+        *peer != self.me && self.health.usable(peer, now) && !self.lateness.is_passed_over(peer, now)
     }
 
     /// Returns the first of ranked nodes that is usable, unless that is this node.
@@ -123,5 +127,6 @@ impl Peers {
         let member = |peer: &Peer| self.view.member(peer).is_some();
         self.unconfirmed.clean_up(now, member);
         self.health.clean_up(now, member);
+        self.lateness.clean_up(now);
     }
 }

@@ -66,6 +66,9 @@ pub struct PieceRequest {
     pub backlog: u8,
 }
 
+/// As [`PieceRequest::below`]: the requester passes over the home nodes before the receiver. Older nodes see a depth that none reaches.
+pub(crate) const PASSES_OVER: u8 = u8::MAX - 1;
+
 /// A node that holds or is fetching pieces of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {

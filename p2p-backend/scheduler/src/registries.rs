@@ -16,6 +16,8 @@ pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
 pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
 /// With `*`, callers and peers choose the names.
 const MAX_REGISTRIES: usize = 1024;
+/// How long a node that could not connect leaves a registry to its peers.
+const OUT_OF_REACH: Duration = Duration::from_secs(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long after a backoff the registry's readers may still be behind.
 const RECOVERY: Duration = Duration::from_secs(3);
@@ -47,6 +49,12 @@ struct Registry {
     witnesses: BTreeSet<Peer>,
     reported_at: Time,
     unranged_until: Time,
+    /// This node cannot connect to it, although peers may.
+    out_of_reach_until: Time,
+    /// What a piece takes in this node's own reads; zero until that is measured.
+    piece_time: Duration,
+    /// When the last of those pieces began and ended.
+    last_piece: Option<(Time, Time)>,
 }
 
 /// Splits an origin into registry and repository.
@@ -111,6 +119,35 @@ impl Registries {
             0 => RegistryHealth::None,
             _ => RegistryHealth::Reported,
         }
+    }
+
+    pub(crate) fn piece_time(&self, origin: &Origin) -> Duration {
+        self.get(origin).map(|registry| registry.piece_time).unwrap_or_default()
+    }
+
+    pub(crate) fn last_piece(&self, origin: &Origin) -> Option<(Time, Time)> {
+        self.get(origin)?.last_piece
+    }
+
+    /// A shorter time counts at once: a longer one is mostly due to other transfers on the link.
+    pub(crate) fn sample_piece(&mut self, origin: &Origin, began: Time, now: Time) {
+        let took = now.since(began);
+        let registry = self.entry(origin);
+        registry.last_piece = Some((began, now));
+        let estimate = &mut registry.piece_time;
+        *estimate = if estimate.is_zero() { took } else { took.min((*estimate * 3 + took) / 4) };
+    }
+
+    pub(crate) fn mark_in_reach(&mut self, origin: &Origin) {
+        self.entry(origin).out_of_reach_until = Time::default();
+    }
+
+    pub(crate) fn mark_out_of_reach(&mut self, origin: &Origin, now: Time) {
+        self.entry(origin).out_of_reach_until = now + OUT_OF_REACH;
+    }
+
+    pub(crate) fn is_out_of_reach(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| registry.out_of_reach_until > now)
     }
 
     pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {

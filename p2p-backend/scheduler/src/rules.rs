@@ -13,6 +13,8 @@ pub(crate) enum Rule {
     Silence,
     /// A request to a home node that only sends keepalives has a deadline.
     Promises,
+    /// A slow peer is passed over.
+    Clock,
     /// A lease expires.
     Lease,
     /// A blob is withdrawn from its home nodes before it is evicted.

@@ -9,6 +9,7 @@
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
 
 mod announcing;
+mod clock;
 mod distrust;
 mod leasing;
 mod reading;
@@ -43,6 +44,7 @@ use crate::time::Time;
 use crate::tombstones::Tombstones;
 use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
+use clock::Clock;
 pub use reading::MAX_READ_PIECES;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -69,6 +71,9 @@ pub struct Scheduler {
     tombstones: Tombstones,
     sole_reader: SoleReaderTracker,
     registry_pieces: BTreeMap<ReadCause, u64>,
+    clock: Clock,
+    /// Until then this node leaves the reads for peers to others, where it can.
+    unfit_until: Time,
 }
 
 impl Scheduler {
@@ -94,6 +99,8 @@ impl Scheduler {
             tombstones: Tombstones::default(),
             sole_reader: SoleReaderTracker::default(),
             registry_pieces: BTreeMap::new(),
+            clock: Clock::default(),
+            unfit_until: now,
         }
     }
 
@@ -200,7 +207,9 @@ impl Scheduler {
     pub fn slow_peers(&self, now: Time) -> Vec<Peer> {
         let health = &self.peers.health;
         let members = self.peers.view().members().iter().map(|member| member.peer);
-        members.filter(|peer| !health.usable(peer, now) && !health.quarantined(peer, now)).collect()
+        members
+            .filter(|peer| *peer != self.peers.me && !self.peers.usable(peer, now) && !health.quarantined(peer, now))
+            .collect()
     }
 
     /// Whether pieces are being fetched for a reader of this node that is no prefetch.
@@ -285,6 +294,7 @@ impl Scheduler {
             }
             Timer::DeferredCheck(object) => self.checks.run_deferred(&mut self.cx, object, true),
             Timer::Tidy => self.clean_up(),
+            Timer::Clock => self.run_clock(),
         }
     }
 

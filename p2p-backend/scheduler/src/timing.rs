@@ -1,11 +1,13 @@
 //! How long a node waits for its peers. The configured times are lower bounds, which grow with what the node measures: how late its
 //! timers and its peers' messages are, and how long a piece takes on its link.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::config::Config;
 use crate::grid::PIECE;
 use crate::time::Time;
+use crate::view::Peer;
 
 /// A longer delay is an outage, and says nothing about the next message.
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -19,6 +21,27 @@ const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
 const PIECES_AHEAD: u32 = 32;
 /// Fewer bytes may be a burst out of a buffer.
 const MIN_SAMPLE: u64 = PIECE / 4;
+/// Samples of which the median counts.
+const SAMPLES: usize = 24;
+
+/// The median of the last samples. Unlike a mean or a peak, it does not follow one slow peer.
+#[derive(Debug, Default)]
+struct Median {
+    samples: VecDeque<(Duration, Option<Peer>)>,
+    value: Option<Duration>,
+}
+
+impl Median {
+    /// A peer's sample replaces its last one. The only peer cannot raise the median.
+    fn add(&mut self, sample: Duration, of: Option<Peer>) {
+        self.samples.retain(|(_, other)| of.is_none() || *other != of);
+        self.samples.truncate(SAMPLES - 1);
+        let before = self.value.filter(|_| self.samples.is_empty());
+        self.samples.push_front((before.map_or(sample, |before| before.min(sample)), of));
+        let mut times: Vec<Duration> = self.samples.iter().map(|(time, _)| *time).collect();
+        self.value = Some(*times.select_nth_unstable((self.samples.len() - 1) / 2).1);
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Timing {
@@ -32,6 +55,10 @@ pub(crate) struct Timing {
     /// The bytes and the time of the next sample of that.
     sample: (u64, Duration),
     received_at: Time,
+    /// Of an answer to a request, or to a step of its handshake.
+    round_trip: Median,
+    /// Of the samples of the piece time.
+    pace: Median,
 }
 
 impl Timing {
@@ -50,9 +77,27 @@ impl Timing {
         let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(MAX_DELAY);
         self.sample = (self.sample.0 + u64::from(more?), self.sample.1 + gap);
         let took = self.sampled(PIECE)?;
+        self.pace.add(took, None);
         (self.piece_time, self.sample) =
             (Some(self.piece_time.map_or(took, |old| (old * 3 + took) / 4)), <_>::default());
         Some(took)
+    }
+
+    pub(crate) fn sample_round_trip(&mut self, peer: Peer, took: Duration) {
+        self.round_trip.add(took.min(MAX_DELAY), Some(peer));
+    }
+
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.round_trip.value
+    }
+
+    pub(crate) fn is_measured(&self) -> bool {
+        self.pace.value.is_some()
+    }
+
+    /// Returns the usual piece time, or a guess until it is measured.
+    pub(crate) fn pace(&self) -> Duration {
+        self.pace.value.unwrap_or(UNKNOWN_PIECE_TIME)
     }
 
     fn sampled(&self, least: u64) -> Option<Duration> {

@@ -127,10 +127,6 @@ impl Uploads {
         self.requests.values().any(|request| request.scope.object == object)
     }
 
-    pub(crate) fn serves_only(&self, peer: Peer) -> bool {
-        self.per_peer.keys().all(|other| *other == peer)
-    }
-
     pub(crate) fn wait(&mut self, id: IncomingId, at: Place) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.waiting = request.waiting.or(at.mask());
@@ -212,6 +208,12 @@ impl Uploads {
         let request = self.requests.get_mut(&id)?;
         request.idle_since = now;
         Some((request.scope, took))
+    }
+
+    /// Returns the pieces whose uploads may keep those of a request in the queue.
+    pub(crate) fn ahead_of(&self, id: IncomingId) -> impl Iterator<Item = Place> {
+        let is_queued = self.get(id).is_some_and(|request| !request.queued.is_empty());
+        self.queue.running().filter(move |_| is_queued)
     }
 
     pub(crate) fn sending_since(&self, id: IncomingId) -> Option<Time> {

@@ -171,6 +171,7 @@ impl InflightPiece {
     /// Sets the hash, for a source that has computed it while receiving.
     pub(crate) fn set_sum(&self, sum: Sum) {
         self.flow().sum = Some(sum);
+        self.changed.send_replace(());
     }
 
     pub(crate) fn sum(&self) -> Sum {
@@ -256,6 +257,21 @@ impl PieceSubscription {
     pub(crate) async fn finished(&mut self) -> Step {
         self.piece.demand(0..u64::MAX);
         self.after(self.piece.length).await
+    }
+
+    /// The same, but it does not wait for the disk. Returns false if the piece has ended without all its bytes.
+    pub(crate) async fn received(&mut self) -> bool {
+        self.piece.demand(0..u64::MAX);
+        loop {
+            self.changed.mark_unchanged();
+            match &*self.piece.flow() {
+                Flow { end: Some(End::Failed(_) | End::Abandoned), .. } => return false,
+                Flow { end: Some(_), .. } | Flow { sum: Some(_), .. } => return true,
+                _ => {}
+            }
+            // Cannot fail: the sender is part of the piece.
+            let _ = self.changed.changed().await;
+        }
     }
 
     fn now(&self, offset: u64) -> Option<Step> {

@@ -170,7 +170,7 @@ impl BlobReader {
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
             // Only a complete piece has a sum.
             if let (Verification::Sums(_), Some(subscription)) = (&self.verification, self.held.get_mut(&piece))
-                && let Step::End(End::Failed(_) | End::Abandoned) = subscription.finished().await
+                && !subscription.received().await
             {
                 self.retry()?;
                 continue;

@@ -20,7 +20,7 @@ use crate::peers::find;
 /// Download progress is reported to the scheduler after this many bytes.
 const STEP: usize = 64 << 10;
 /// Or after this time on a slow link, because any byte shows that the peer is alive.
-const STEP_TIME: Duration = Duration::from_millis(50);
+pub(super) const STEP_TIME: Duration = Duration::from_millis(50);
 
 /// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that read.
 const REGISTRY_FIRST: Duration = Duration::from_millis(1);

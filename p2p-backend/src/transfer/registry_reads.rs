@@ -1,11 +1,13 @@
 //! The one reader of registries and mirrors: carries out a [`ReadRequest`]. The scheduler decides what follows a failure.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_host::sync::lock;
+use nydus_registry::http::{Contact, HttpError};
 use nydus_registry::registry::head::{content_range, length, no_blob};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{ReadEnd, ReadRequest, Upstream};
@@ -19,9 +21,10 @@ use super::authorize::supported;
 use super::context::FetchContext;
 use super::filling::Fill;
 use super::inflight::{Entry, Owner};
+use super::peer_requests::STEP_TIME;
 use super::sparse::read_sparse;
 use super::storing::READERS_FIRST;
-use super::{Driver, DriverState};
+use super::{Driver, DriverState, reach};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
@@ -66,6 +69,8 @@ pub(super) struct Transfer {
     pub(super) request: ReadRequest,
     /// The beginning of the first piece, from an earlier read.
     prefix: Vec<Bytes>,
+    /// When the scheduler was last told of its bytes.
+    reported: Mutex<Instant>,
     answered: CancellationToken,
 }
 
@@ -100,14 +105,23 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
         first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
     }
+    // A peer does not say how long its caller waits.
+    context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())
+        && !state.readers.values().any(|reader| reader.wants(access.object, piece));
     tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
     let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
     let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
     let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
     let answered = CancellationToken::new();
     let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
-    let transfer =
-        Transfer { driver: driver.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
+    let transfer = Transfer {
+        driver: driver.clone(),
+        context,
+        request: request.clone(),
+        prefix,
+        reported: Mutex::new(Instant::now()),
+        answered: answered.clone(),
+    };
     state.reads.insert(id, Read { task: driver.tasks.spawn(transfer.run(first)), request, answered });
 }
 
@@ -119,10 +133,22 @@ impl Drop for Transfer {
 
 impl Transfer {
     async fn run(self, first: Option<Range<u64>>) {
-        let outcome = match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
-            Some((first, memory)) => read_sparse(&self, first, memory).await,
-            None => self.read_in_order().await,
+        let reading = async {
+            match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
+                Some((first, memory)) => read_sparse(&self, first, memory).await,
+                None => self.read_in_order().await,
+            }
         };
+        let contact = Contact::default();
+        let outcome = tokio::select! {
+            outcome = contact.of(Box::pin(reading)) => outcome,
+            never = reach::watch(&self, &contact) => match never {},
+        };
+        let cannot_connect = self.request.upstream == Upstream::Registry
+            && matches!(
+                outcome,
+                Err(UpstreamError::Unreachable { source: HttpError::Connect { .. } | HttpError::Untrusted { .. }, .. })
+            );
         let mut state = self.driver.state();
         let id = self.request.reading;
         let end = outcome.unwrap_or_else(|error| {
@@ -148,6 +174,10 @@ impl Transfer {
         state.reads.remove(&id);
         self.driver.feed_all(&mut state, [Event::ReadEnded { reading: id, end }]);
         state.release(Owner::Read(id));
+        drop(state);
+        if cannot_connect {
+            self.driver.tell(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
+        }
     }
 
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
@@ -162,15 +192,14 @@ impl Transfer {
             let extent = pin.extent(piece.into());
             let mut hash = blake3::Hasher::new();
             let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
+            self.driver.writes.room().await;
             self.take_over(&pin, piece, prefix).await;
             prefix.iter().for_each(|bytes| _ = hash.update(bytes));
             let start = body.at;
             while body.at < extent.end {
                 let at = body.at;
                 let bytes = self.next(&mut body, extent.end).await?;
-                if body.at == extent.end {
-                    self.reserve_write(piece).await;
-                }
+
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
                 if body.at == extent.end {
                     self.let_readers_go_first(at == start).await;
@@ -336,21 +365,16 @@ impl Transfer {
         });
     }
 
-    /// Waits while the disk is behind.
-    async fn reserve_write(&self, piece: u32) {
-        self.hold(piece, self.driver.writes.clone().acquire_owned().await.ok());
-    }
-
     pub(super) fn deliver(&self, piece: u32, offset: u64, bytes: Bytes, are_first: bool) {
         self.as_writer(&mut self.driver.state(), piece, |entry| {
             let before = entry.claim.inflight().got();
             let got = before + bytes.len() as u64;
             entry.claim.inflight().insert(offset, bytes);
-            (are_first || got / STEP > before / STEP).then_some(Event::ReadBytes {
-                reading: self.request.reading,
-                piece,
-                got: got as u32,
-            })
+            let is_due = are_first || got / STEP > before / STEP || lock(&self.reported).elapsed() >= STEP_TIME;
+            if is_due {
+                *lock(&self.reported) = Instant::now();
+            }
+            is_due.then_some(Event::ReadBytes { reading: self.request.reading, piece, got: got as u32 })
         });
     }
 

@@ -70,19 +70,20 @@ impl Storer {
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }
+        let write = self.driver.writes.begin();
         self.driver.tasks.spawn_blocking(move || {
             let _permits = permits;
             std::thread::sleep(READERS_FIRST);
             // A small blob is compared with its digest at once, and then needs no attestation on the disk.
             let attest = || _ = (!pin.is_small()).then(|| own.driver.attestations.keep(&digest, piece));
-            match own.driver.store.keep(&pin, claim, source, attest) {
+            let kept = if let Some(_write) = write { own.driver.store.keep(&pin, claim, source, attest) } else { claim.pass(); Ok(false) }; match kept {
                 Ok(true) => return own.driver.checker().verify(&pin),
-                Ok(false) => tracing::debug!(%digest, piece, "no room; piece served without caching"),
+                Ok(false) => tracing::debug!(%digest, piece, "the disk has no room, or hangs; piece served without caching"),
                 // The store reports deleted files, all at once.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir"),
             }
-            own.driver.metrics.uncached.inc();
+            own.driver.metrics.uncached.inc(); own.driver.state().scheduler.cannot_store(own.driver.now());
             own.driver.feed(Event::Lost { object: Object(digest), piece });
         });
     }

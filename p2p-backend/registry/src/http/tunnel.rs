@@ -48,7 +48,7 @@ impl Http {
         Err(HttpError::Connect { host: authority(url), proxy: name, reason, slow })
     }
 
-    async fn connect(&self, url: &Url) -> io::Result<TcpStream> {
+    pub(super) async fn connect(&self, url: &Url) -> io::Result<TcpStream> {
         let found = tokio::net::lookup_host((host(url), url.port_or_known_default().unwrap_or_default())).await?;
         let allowed: Vec<_> = found.filter(|address| self.0.options.reach.covers(address.ip())).collect();
         let stream = TcpStream::connect(&*allowed).await?;

@@ -21,8 +21,8 @@ const SAMPLE: usize = 48;
 /// A prediction expires after this time and [`STALE_PIECES`].
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
-/// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
-const MAX_LEASE: Duration = Duration::from_secs(8);
+/// A lease cannot be renewed beyond the time for which a late registry is waited for. Readers pass a slow holder over sooner.
+const MAX_LEASE: Duration = Duration::from_secs(60);
 /// A peer that still waits for a piece costs as much as one with this many pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 

@@ -39,6 +39,10 @@ pub(crate) struct RegistryRead {
     pub(crate) urgency: Urgency,
     pub(crate) for_readers: bool,
     pub(crate) started: Time,
+    /// Its last bytes, or its start.
+    pub(crate) heard: Time,
+    /// The first bytes of its current piece.
+    pub(crate) began: Time,
     pub(crate) cause: ReadCause,
 }
 
@@ -75,6 +79,10 @@ impl RegistryReads {
 
     pub(crate) fn get_mut(&mut self, id: RegistryReadId) -> Option<&mut RegistryRead> {
         self.0.get_mut(&id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &RegistryRead> {
+        self.0.values()
     }
 
     pub(crate) fn remove(&mut self, id: RegistryReadId) -> Option<RegistryRead> {

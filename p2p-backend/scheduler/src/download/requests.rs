@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::{Context, Timer};
 use crate::download::{BUSY_RETRY, RegistryReads, Source};
-use crate::grid::{Mask, Object, PIECE, group_of};
+use crate::grid::{GROUP, Mask, Object, group_of};
 use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
@@ -24,11 +24,37 @@ const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_EXTENSIONS: u32 = 3;
 /// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
 const WINDOW_WITHOUT_PEERS: usize = 192;
-/// A piece that would take longer, at its rate during [`SLOW_INTERVAL`], is hedged: 64 KiB/s.
-const SLOW_PIECE: Duration = Duration::from_secs(16);
-/// A peer is to blame if it is also this many times slower than this node's link.
-const SLOW_PEER_FACTOR: u32 = 256;
-const SLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// How many deadlines a peer gets for one piece while it says that its registry is late.
+const MAX_EXCUSED: u32 = 10;
+/// Keepalive intervals for which one such message counts.
+const EXCUSE_INTERVALS: u32 = 3;
+/// Pieces that a healthy holder may send before a queued one, besides two for each member.
+const QUEUE_PIECES: u32 = 8;
+/// Piece times after which a peer that waits itself is pinged.
+const UPSTREAM_PIECES: u32 = 2;
+/// Connections to one registry may differ in speed by this factor.
+const OVERTAKEN_FACTOR: u32 = 4;
+
+/// What the reader's clock makes of an open request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Usual,
+    /// The peer owes an answer or bytes.
+    Due,
+    /// It is long, but the peer's source or its queue may be the cause.
+    Upstream,
+}
+
+/// What a peer has last said of the pieces that it has yet to begin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Promise {
+    /// It has them.
+    Queued,
+    /// It reads the registry.
+    Reading,
+    /// It waits for another peer, or for the end of a backoff.
+    Relaying,
+}
 
 #[derive(Debug)]
 enum Stage {
@@ -41,8 +67,6 @@ enum Stage {
     Receiving {
         piece: u32,
         bytes: u32,
-        sampled_at: Time,
-        sampled_bytes: u32,
     },
 }
 
@@ -60,6 +84,9 @@ pub(crate) struct OutgoingRequest {
     /// Those of which bytes have come.
     begun: Mask,
     stage: Stage,
+    pub(crate) promise: Promise,
+    /// The pieces that the peer was still fetching when it began the last one.
+    pub(crate) streamed: Mask,
     /// The urgency of its local readers; none if only peers wait for it.
     readers: Option<Urgency>,
     pub(crate) urgency: Urgency,
@@ -76,8 +103,8 @@ struct Times {
     progressed: Time,
     /// It is reported once.
     stalled: bool,
-    /// The time that a piece would take at its rate.
-    slow: Option<Duration>,
+    /// Until when its registry is to blame for the wait.
+    excused_until: Time,
 }
 
 /// What a request is checked against.
@@ -103,7 +130,6 @@ pub(crate) enum Timeout {
         next: Time,
         unanswered: bool,
         stalled: bool,
-        slow: Option<u32>,
     },
 }
 
@@ -116,15 +142,28 @@ impl OutgoingRequest {
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
             mask: request.mask,
             begun: Mask::NONE,
+            streamed: Mask::NONE,
+            promise: Promise::Queued,
             stage: Stage::Requested { hedged: false },
             readers: for_readers.then_some(request.urgency),
             urgency: request.urgency,
-            times: Times { sent: cx.now, heard: cx.now, began: cx.now, progressed: cx.now, stalled: false, slow: None },
+            times: Times {
+                sent: cx.now,
+                heard: cx.now,
+                began: cx.now,
+                progressed: cx.now,
+                stalled: false,
+                excused_until: cx.now,
+            },
         }
     }
 
     pub(crate) fn mask(&self) -> Mask {
         self.mask
+    }
+
+    pub(crate) fn sent(&self) -> Time {
+        self.times.sent
     }
 
     pub(crate) fn expects(&self, piece: u32) -> bool {
@@ -135,13 +174,50 @@ impl OutgoingRequest {
         if let Stage::Receiving { piece, .. } = self.stage { Some(piece) } else { None }
     }
 
-    pub(crate) fn is_slow(&self) -> bool {
-        self.times.slow.is_some()
+    /// The peer says that the registry is late. Another node would read no faster.
+    pub(crate) fn excuse(&mut self, cx: &Context) {
+        if cx.now.since(self.times.began) < cx.config.deadline * MAX_EXCUSED {
+            self.renew_deadline(cx.now);
+            self.times.excused_until = cx.now + cx.config.keepalive_interval * EXCUSE_INTERVALS;
+        }
     }
 
-    /// Whether it is slow even for a flow on a full link.
-    pub(crate) fn is_very_slow(&self, cx: &Context) -> bool {
-        self.times.slow.is_some_and(|piece_time| piece_time > cx.timing.pieces(SLOW_PEER_FACTOR))
+    pub(crate) fn is_excused(&self, now: Time) -> bool {
+        now < self.times.excused_until
+    }
+
+    pub(crate) fn wait(&self, cx: &Context, round_trip: Duration, members: usize) -> Wait {
+        // Uploads go round the waiting peers.
+        let queue_time = cx.timing.pace() * (QUEUE_PIECES + 2 * members.min(cx.config.queue) as u32);
+        let had_its_turn = cx.now >= self.times.began + round_trip + queue_time;
+        let is_silent = cx.now.since(self.times.heard) > cx.config.keepalive_interval * 2 + round_trip;
+        let upstream =
+            (Wait::Upstream, cx.config.keepalive_interval * 2 + round_trip + cx.timing.pace() * UPSTREAM_PIECES);
+        let (wait, grace) = match (&self.stage, self.promise) {
+            (Stage::Requested { .. }, _) => (Wait::Due, round_trip * 2),
+            (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
+            (Stage::Receiving { .. }, _) => return Wait::Due,
+            (Stage::Waiting, _) if is_silent => return Wait::Due,
+            // Prefetch waits for its turn everywhere.
+            _ if self.urgency == Urgency::Prefetch => return Wait::Usual,
+            (Stage::Waiting, Promise::Queued) if had_its_turn && !self.is_excused(cx.now) => return Wait::Due,
+            (Stage::Waiting, _) => upstream,
+        };
+        if cx.now >= self.times.began + grace { wait } else { Wait::Usual }
+    }
+
+    /// Whether this node has read a piece from the registry, from and to these times, in a fraction of this wait.
+    pub(crate) fn is_overtaken(&self, own_piece: Option<(Time, Time)>, now: Time) -> bool {
+        let pieces = match self.promise {
+            _ if self.receiving().is_some() => 1,
+            // By then it would have said that the registry is late.
+            Promise::Reading if now.since(self.times.began) >= STALL => GROUP,
+            _ => return false,
+        };
+        !self.is_excused(now)
+            && own_piece.is_some_and(|(began, ended)| {
+                began > self.times.sent && now.since(self.times.began) > ended.since(began) * pieces * OVERTAKEN_FACTOR
+            })
     }
 
     fn stalls_at(&self, cx: &Context) -> Time {
@@ -154,9 +230,11 @@ impl OutgoingRequest {
 
     /// Notes a sign of life, and how late it is. `peer_heard` is the one before it on any connection.
     pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
-        let silence = cx.now.since(std::mem::replace(&mut self.times.heard, cx.now).max(peer_heard));
+        let before = std::mem::replace(&mut self.times.heard, cx.now);
+        let silence = cx.now.since(before.max(peer_heard));
         if let Stage::Requested { .. } = self.stage {
             self.stage = Stage::Waiting;
+            cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
             cx.timing.sample_latency(cx.now.since(self.times.sent));
             cx.timing.sample_delay(silence, cx.now);
         } else {
@@ -166,18 +244,21 @@ impl OutgoingRequest {
 
     /// A step of the handshake for its connection is done; as [`Self::heard`].
     pub(crate) fn connecting(&mut self, cx: &mut Context, peer_heard: Time) {
-        let silence = cx.now.since(std::mem::replace(&mut self.times.heard, cx.now).max(peer_heard));
+        let before = std::mem::replace(&mut self.times.heard, cx.now);
+        let silence = cx.now.since(before.max(peer_heard));
         cx.timing.sample_delay(silence, cx.now);
+        cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
     }
 
     /// Returns how many bytes are new; none for the first ones of the piece.
     pub(crate) fn received(&mut self, piece: u32, got: u32, now: Time) -> Option<u32> {
+        self.times.excused_until = now;
         if let Stage::Receiving { piece: current, bytes, .. } = &mut self.stage
             && *current == piece
         {
             return Some(got.saturating_sub(std::mem::replace(bytes, got)));
         }
-        self.stage = Stage::Receiving { piece, bytes: got, sampled_at: now, sampled_bytes: got };
+        self.stage = Stage::Receiving { piece, bytes: got };
         // Once per piece, or a peer could restart pieces in turn indefinitely.
         if !self.begun.has(piece) {
             (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
@@ -186,14 +267,12 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn renew_deadline(&mut self, now: Time) {
-        (self.times.progressed, self.times.slow) = (now, None);
+        self.times.progressed = now;
     }
 
     /// Returns when keepalives, or the bytes of one piece, no longer suffice.
     fn deadline(&self, cx: &Context) -> Time {
         let limit = match self.scope.mode {
-            // A stand-in waits as long again.
-            _ if self.is_very_slow(cx) => cx.config.deadline / 2,
             RequestMode::Holder => cx.adaptive_timeout(cx.config.deadline * 2),
             RequestMode::CachedOnly if matches!(self.stage, Stage::Requested { .. }) => {
                 cx.config.deadline.min(REPLICA_DEADLINE) + cx.timing.message_slack(cx.now)
@@ -239,21 +318,7 @@ impl OutgoingRequest {
         let stalled = self.is_stalled(cx)
             && registry_health == RegistryHealth::None
             && !std::mem::replace(&mut self.times.stalled, true);
-        Timeout::NotYet { next, unanswered, stalled, slow: self.sample_rate(cx) }
-    }
-
-    /// Returns the piece if it has begun to arrive too slowly.
-    fn sample_rate(&mut self, cx: &Context) -> Option<u32> {
-        let now = cx.now;
-        let Stage::Receiving { piece, bytes, sampled_at, sampled_bytes } = &mut self.stage else { return None };
-        let took = now.since(*sampled_at);
-        if took < SLOW_INTERVAL + cx.timing.message_slack(now) {
-            return None;
-        }
-        let piece_time = took.saturating_mul(PIECE as u32) / bytes.saturating_sub(*sampled_bytes).max(1);
-        let before = std::mem::replace(&mut self.times.slow, Some(piece_time).filter(|time| *time > SLOW_PIECE));
-        (*sampled_at, *sampled_bytes) = (now, *bytes);
-        (before.is_none() && self.times.slow.is_some()).then_some(*piece)
+        Timeout::NotYet { next, unanswered, stalled }
     }
 }
 
@@ -284,13 +349,14 @@ impl OutgoingRequests {
         self.0.iter().filter(|(_, request)| test(request)).map(|(id, _)| *id).collect()
     }
 
-    /// A peer says that its registry holds up a piece that it streams. Another node would read no faster.
+    /// A peer says that its registry holds up a piece that it streams.
     pub(crate) fn held_up(&mut self, cx: &Context, peer: Peer) {
-        let earliest = cx.now - cx.adaptive_timeout(cx.config.deadline * MAX_EXTENSIONS * 2);
         let streams = |request: &&mut OutgoingRequest| request.scope.peer == peer && request.receiving().is_some();
-        for request in self.0.values_mut().filter(streams).filter(|request| request.times.began > earliest) {
-            request.renew_deadline(cx.now);
-        }
+        self.0.values_mut().filter(streams).for_each(|request| request.excuse(cx));
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &OutgoingRequest> {
+        self.0.values()
     }
 
     /// Takes a piece off a request, which ends with its last one. Returns the peer if the piece was expected.
@@ -339,11 +405,8 @@ impl OutgoingRequests {
     }
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
-        for OutgoingRequest { times, stage, .. } in self.0.values_mut() {
-            let sample = if let Stage::Receiving { sampled_at, .. } = stage { Some(sampled_at) } else { None };
-            for time in
-                [&mut times.sent, &mut times.heard, &mut times.began, &mut times.progressed].into_iter().chain(sample)
-            {
+        for OutgoingRequest { times, .. } in self.0.values_mut() {
+            for time in [&mut times.sent, &mut times.heard, &mut times.began, &mut times.progressed] {
                 *time = *time + stall;
             }
         }

@@ -41,10 +41,13 @@ struct Health {
     /// Its last byte on any connection.
     heard: Time,
     last_break: Option<Time>,
+    last_delivery: Time,
     /// When its upload queue is probably empty.
     idle_at: Time,
     /// Pieces requested from it.
     requested: u32,
+    /// The backlog that it has last stated.
+    backlog: u8,
 }
 
 #[derive(Debug, Default)]
@@ -114,7 +117,12 @@ impl PeerHealth {
         self.of(peer).unproductive.until = until;
     }
 
-    pub(crate) fn delivered(&mut self, peer: Peer) {
+    pub(crate) fn last_delivery(&self, peer: &Peer) -> Time {
+        self.peers.get(peer).map_or(Time::default(), |health| health.last_delivery)
+    }
+
+    pub(crate) fn delivered(&mut self, peer: Peer, now: Time) {
+        self.of(peer).last_delivery = now;
         self.of(peer).unproductive.until = Time::default();
     }
 
@@ -146,7 +154,12 @@ impl PeerHealth {
 
     /// As the peer reports it.
     pub(crate) fn set_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
+        self.of(peer).backlog = pieces;
         self.of(peer).idle_at = now + self.piece_time() * u32::from(pieces);
+    }
+
+    pub(crate) fn stated_backlog(&self, peer: &Peer) -> u32 {
+        self.peers.get(peer).map_or(0, |health| health.backlog.into())
     }
 
     /// As a third peer reports it, which may know less than this node.
@@ -218,7 +231,7 @@ mod tests {
         health.mark_unproductive(peer, now + Duration::from_secs(20));
         health.mark_reachable(&peer);
         assert!(!health.usable(&peer, now));
-        health.delivered(peer);
+        health.delivered(peer, Time(0));
         assert!(health.usable(&peer, now));
     }
 

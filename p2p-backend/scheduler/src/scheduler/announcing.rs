@@ -134,6 +134,12 @@ impl Scheduler {
         self.peers.health.set_backlog(from, report.backlog, now);
         if report.updates.is_empty() {
             self.requests.held_up(&self.cx, from);
+            for request in self.requests.iter().filter(|request| request.is_excused(now)) {
+                request
+                    .scope
+                    .places(request.mask())
+                    .for_each(|at| self.downloads.update(at, |download| download.progress.last = now));
+            }
         }
         for update @ &HolderUpdate { object, group, have, .. } in &report.updates {
             let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));

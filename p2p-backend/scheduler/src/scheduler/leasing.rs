@@ -1,15 +1,20 @@
-//! Leases: a peer reads pieces from the registry in place of their home node, which lacks the credential or would only add a hop.
+//! Leases: a peer reads pieces from the registry in place of their home node, which cannot read, cannot serve well, or would only add a hop.
 
 use std::time::Duration;
 
-use crate::download::{Backoff, Download, Mandate, RETRY};
-use crate::grid::{GROUP, Mask};
+use crate::directory::saturate;
+use crate::download::{Accepts, Backoff, Download, Mandate, RETRY};
+use crate::grid::{GROUP, Mask, Object};
 use crate::place::{Place, Scope};
 use crate::port::{IncomingId, OutgoingId};
-use crate::protocol::{Frame, RequestMode, Urgency};
+use crate::protocol::{Frame, Holder, PASSES_OVER, RequestMode, Urgency};
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
+use crate::time::Time;
 use crate::upload::IncomingRequest;
+
+/// How long a node counts as unfit after its disk was full or hung.
+const UNFIT: Duration = Duration::from_secs(5);
 
 /// Returns the depth of a home node for a piece that it has leased out. The home node of a zone is between the cluster's and the reader.
 pub(super) fn lessor_depth(download: &Download) -> u8 {
@@ -25,14 +30,17 @@ impl Scheduler {
     pub(super) fn can_take_lease(&self, at: Place) -> bool {
         let (object, now) = (at.object, self.cx.now);
         let registry_answers = self.catalog.get(object).registry.denied_until <= now
-            && self.registries.backoff(self.catalog.origin(object), now).is_none();
+            && self.registries.backoff(self.catalog.origin(object), now).is_none()
+            && !self.registries.is_out_of_reach(self.catalog.origin(object), now);
         self.has_credential(at) || (registry_answers && self.seems_public(object) && !self.is_unranged(object))
     }
 
-    /// The registry refuses this node. The first waiting peer that can read gets a lease; without one all are dismissed.
+    /// The registry refuses this node. The idlest waiting peer that can read gets a lease; without one all are dismissed.
     pub(super) fn lease_to_waiter(&mut self, at: Place) {
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now);
-        let able = self.uploads.waiters(at).find(|(_, request)| request.can_read);
+        let able = self.uploads.waiters(at).filter(|(_, request)| request.can_read).min_by_key(|(_, request)| {
+            (!self.usable(&request.scope.peer), self.peers.health.load(&request.scope.peer, self.cx.now))
+        });
         match able.map(|(id, request)| (id, request.scope, request.waiting().without(leased))) {
             _ if leased.has(at.piece) => {}
             Some((id, scope, waiting)) => {
@@ -44,36 +52,137 @@ impl Scheduler {
                 }
                 self.grant_lease(id, scope, mask);
                 self.uploads.close_if_done(&mut self.cx, id);
+                // A healthy home node fetches copies, or the first of many readers would hold the only ones.
+                // In a small cluster that reader can supply all others.
+                let is_small = self.peers.view().members().len() <= self.cx.config.uploads;
+                if self.is_unfit(at.object) || (is_small && !self.downloads.is(at, Download::has_readers)) {
+                    self.refer_waiters(scope, mask);
+                    scope.places(mask).for_each(|at| self.abandon_unless_needed(at));
+                }
             }
             None => {
                 self.return_lease(at);
                 self.dismiss_waiters(at);
             }
         }
+        self.abandon_unless_needed(at);
+    }
+
+    /// Sends the other waiters to a lease holder.
+    fn refer_waiters(&mut self, lease: Scope, leased: Mask) {
+        for at in lease.places(leased) {
+            let follows = |request: &IncomingRequest| {
+                request.scope.mode == RequestMode::Home
+                    && request.scope.peer != lease.peer
+                    && self.peers.may_name(&lease.peer, &request.scope.peer)
+            };
+            let waiters = self.uploads.waiters(at).filter(|(_, request)| follows(request));
+            let waiters: Vec<_> = waiters.map(|(id, request)| (id, request.waiting().and(leased))).collect();
+            for (id, mask) in waiters {
+                for at in lease.places(mask) {
+                    self.uploads.stop_waiting(id, at);
+                }
+                let holders = vec![Holder { peer: lease.peer, have: Mask::NONE, coming: leased, backlog: 0 }];
+                self.cx.answer(id, Frame::Refer { mask, holders });
+                self.uploads.close_if_done(&mut self.cx, id);
+            }
+        }
+    }
+
+    pub(super) fn abandon_unless_needed(&mut self, at: Place) {
         let is_needed = |download: &Download| download.has_readers() || download.lease_from().is_some();
         if self.uploads.waiters(at).next().is_none() && !self.downloads.is(at, is_needed) {
             self.abandon(at);
         }
     }
 
-    /// Leases missing pieces to a peer that is their only reader. Returns whether it did.
-    pub(super) fn lease_to_sole_reader(&mut self, id: IncomingId, missing: Mask) -> bool {
-        let Some(&IncomingRequest { scope, urgency: Urgency::Demand, can_read: true, .. }) = self.uploads.get(id)
+    /// The registry is out of this node's reach. Returns whether a waiting peer reads a piece instead.
+    pub(super) fn leave_to_waiter(&mut self, at: Place) -> bool {
+        let can_read = self.uploads.waiters(at).any(|(_, request)| request.can_read)
+            && self
+                .downloads
+                .is(at, |download| download.accepts() == Accepts::AnyPeer && download.lease_from().is_none());
+        if can_read {
+            self.lease_to_waiter(at);
+        }
+        can_read
+    }
+
+    /// Reports that pieces do not reach the disk, which is full or hangs.
+    pub fn cannot_store(&mut self, now: Time) {
+        self.unfit_until = now + UNFIT;
+    }
+
+    fn is_unfit(&self, object: Object) -> bool {
+        self.unfit_until > self.cx.now || self.registries.is_out_of_reach(self.catalog.origin(object), self.cx.now)
+    }
+
+    /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.
+    pub(super) fn stated_backlog(&self, object: Object) -> u8 {
+        let least = if self.is_unfit(object) {
+            saturate(2 * self.cx.config.backlog)
+        } else {
+            self.has_its_share(object).into()
+        };
+        self.uploads.backlog().max(least)
+    }
+
+    /// Whether this node is fetching first copies of a blob that has other readers, or of which it cannot know that yet.
+    fn has_its_share(&self, object: Object) -> bool {
+        let is_new = self.catalog.get(object).have().is_empty();
+        let has_company = !self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
+        let reads = self.reads.iter().any(|read| read.request.object == object);
+        let asks = self
+            .requests
+            .iter()
+            .any(|request| request.scope.object == object && request.scope.is_to_home() && request.mask() == Mask::ALL);
+        (has_company && reads) || (is_new && (asks || self.reads.queued(object) > 0))
+    }
+
+    /// Leases missing pieces to the peer that asks, if they would come no faster through this node. Returns whether it did.
+    pub(super) fn lease_to_requester(&mut self, id: IncomingId, missing: Mask) -> bool {
+        let Some(&IncomingRequest { scope, urgency: Urgency::Demand, can_read: true, below, .. }) =
+            self.uploads.get(id)
         else {
             return false;
         };
-        let (Scope { peer, object, group, mode }, now) = (scope, self.cx.now);
-        let leases = mode == RequestMode::Home && !missing.is_empty() && self.seems_public(object) && !self.is_unranged(object)
-            // The first of many readers would hold the only copies, and all others would queue there.
-            && self.uploads.serves_only(peer) && self.peers.health.load(&peer, now) == 0
-            && self.directory.is_sole_reader(peer, object, now - RECENT) && self.readers.of(object, |_| true).is_empty()
-            && self.is_settled_home(object.at(group * GROUP)) && scope.places(missing).all(|at| self.downloads.get(at).is_none())
-            // A registry in backoff gets requests from one home node, not from each reader.
-            && self.registries.any_backoff(self.catalog.origin(object), now).is_none();
-        if leases {
+        let Scope { peer, object, group, mode } = scope;
+        let now = self.cx.now;
+        let is_home = self.is_first_home(object.at(group * GROUP)) || below == PASSES_OVER;
+        if below == PASSES_OVER {
+            // This node may still be asking the slow home node for an earlier request.
+            let idle = scope.places(missing).filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
+            idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
+        }
+        let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
+        let may_lease = mode == RequestMode::Home && is_home && !missing.is_empty() && self.usable(&peer)
+&& !self.is_unranged(object) && !(self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx))
+&& scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now) && !self.directory.holders(at).any(|holder| self.usable(holder)))
+// A registry in backoff gets requests from one home node, not from each reader.
+&& self.registries.backoff(self.catalog.origin(object), now).is_none();
+        let load = self.peers.health.load(&peer, now);
+        let is_faster = if self.is_unfit(object) {
+            load < 2 * self.cx.config.backlog
+        } else {
+            // A peer that took more than its share would hold the only copies, and all others would queue there.
+            let only_adds_hop = load == 0 && self.readers.of(object, |_| true).is_empty();
+            let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
+            only_adds_hop || would_ask_slow_home
+        };
+        if may_lease && is_faster {
             self.grant_lease(id, scope, missing);
         }
-        leases
+        may_lease && is_faster
+    }
+
+    /// Whether this node finds the home node of a piece slow itself, or has just seen it deliver in time.
+    fn has_judged_home(&mut self, at: Place) -> bool {
+        let home = self.homes(at.object, at.group()).zone.first().copied();
+        home.is_some_and(|home| {
+            !self.usable(&home)
+                || (self.peers.health.last_delivery(&home) + RECENT > self.cx.now
+                    && self.peers.lateness.debt(&home) < self.patience() / 4)
+        })
     }
 
     fn grant_lease(&mut self, id: IncomingId, scope: Scope, mask: Mask) {

@@ -7,12 +7,13 @@ use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::catalog::BlobSize;
 use crate::download::{Accepts, Download, Mandate, Provenance, ReadCause, ReadStage, Received, RegistryRead, Source};
-use crate::grid::{GROUP, Object};
+use crate::grid::{GROUP, Object, PIECE};
 use crate::place::Place;
-use crate::port::{Command, Credential, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
+use crate::port::{Command, Credential, Event, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
 use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
+use crate::time::Time;
 /// How long a credential of this node that the registry refused is not tried for a blob.
 const DENIAL_TTL: Duration = Duration::from_secs(300);
 /// The backoff after a failure, doubled with each further one.
@@ -45,7 +46,8 @@ impl Scheduler {
         // A peer may hold one piece of a group and not the others.
         let joins = |piece: &u32| {
             let at = object.at(*piece);
-            let is_held = || self.directory.holders(at).any(|peer| self.usable(peer));
+            let is_held =
+                || self.directory.is_leased(at, now) || self.directory.holders(at).any(|peer| self.usable(peer));
             self.downloads.is(at, joins) && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
         let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + MAX_READ_PIECES };
@@ -74,7 +76,17 @@ impl Scheduler {
             ReadRequest { reading, upstream, object, size, origin, credential, pieces, offset, all, authorizes };
         self.cx.emit(Command::Read(request.clone()));
         let (stage, urgency) = (ReadStage::Requested, first.urgency());
-        let read = RegistryRead { request, stage, provenance: resumed.from, urgency, for_readers, started: now, cause };
+        let read = RegistryRead {
+            request,
+            stage,
+            provenance: resumed.from,
+            urgency,
+            for_readers,
+            started: now,
+            heard: now,
+            began: now,
+            cause,
+        };
         if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
             self.registries.prefetch.charge(&self.cx, read.request.pieces.len() as u32);
         }
@@ -89,6 +101,9 @@ impl Scheduler {
             });
         }
         self.reads.insert(reading, read);
+        if self.passes_peers_over() {
+            self.start_clock();
+        }
     }
 
     fn read_cause(&mut self, at: Place) -> Option<ReadCause> {
@@ -122,9 +137,58 @@ impl Scheduler {
         }
     }
 
+    /// Whether peers depend on a read to which the registry has sent nothing after `since`.
+    pub fn keeps_peers_waiting(&self, reading: RegistryReadId, since: Time) -> bool {
+        self.reads.get(reading).is_some_and(|read| {
+            read.request.upstream == Upstream::Registry
+                && read.heard <= since
+                && read.places().any(|at| self.downloads.is(at, Download::is_owed))
+        })
+    }
+
+    /// Reports that the registry of `origin` takes no prompt connection from this node. Peers then read in its place, if they can.
+    pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
+        self.advance(now);
+        self.registries.mark_out_of_reach(origin, now);
+        let is_waiting = |read: &&RegistryRead| {
+            read.stage == ReadStage::Requested
+                && read.request.upstream == Upstream::Registry
+                && read.request.origin == *origin
+        };
+        let waiting: Vec<_> =
+            self.reads.iter().filter(is_waiting).map(|read| (read.request.reading, read.places())).collect();
+        for (id, places) in waiting {
+            places.for_each(|at| self.give_way(id, at));
+        }
+        self.downloads.wake_all();
+        self.step(now, Event::Tick)
+    }
+
+    /// Reports that it has taken one after all.
+    pub fn can_connect(&mut self, origin: &Origin) {
+        self.registries.mark_in_reach(origin);
+    }
+
+    fn give_way(&mut self, id: RegistryReadId, at: Place) {
+        let Some(download) = self.downloads.get_mut(at).filter(|download| download.is_owed()) else { return };
+        if !std::mem::replace(&mut download.attempts.gave_way, true) {
+            self.drop_from_read(id, at);
+            self.return_lease(at);
+            self.downloads.wake(at.object);
+            // They ask again, and may have learnt meanwhile that they can read.
+            if !self.uploads.waiters(at).any(|(_, request)| request.can_read) {
+                self.dismiss_waiters(at);
+                self.abandon_unless_needed(at);
+            }
+        }
+    }
+
     pub(super) fn read_accepted(&mut self, id: RegistryReadId) {
         let Some(read) = self.reads.get_mut(id).filter(|read| read.stage == ReadStage::Requested) else { return };
         read.stage = ReadStage::Accepted;
+        if read.request.upstream == Upstream::Registry {
+            self.registries.mark_in_reach(&read.request.origin);
+        }
         let access = read.request.access();
         if read.request.authorizes {
             self.checked(&access, Verdict::Granted);
@@ -138,6 +202,12 @@ impl Scheduler {
         let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
         let (at, from, are_first) = (read.request.object.at(piece), read.provenance, read.receiving() != Some(piece));
         read.stage = ReadStage::Receiving(piece);
+        read.heard = self.cx.now;
+        if are_first {
+            read.began = self.cx.now;
+        } else if u64::from(got) == PIECE && read.request.offset == 0 {
+            self.registries.sample_piece(&read.request.origin, read.began, self.cx.now);
+        }
         if are_first && read.request.upstream == Upstream::Registry {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
         }
@@ -146,6 +216,7 @@ impl Scheduler {
         (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
         let others = if are_first { download.sources().to_vec() } else { Vec::new() };
         self.sample_throughput(more);
+        self.credit(self.peers.me, at.object, more.unwrap_or(got));
         if are_first && from.is_trusted() {
             for source in others {
                 if source != Source::Upstream(id) {

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use super::serving::HELD_UP;
 use crate::catalog::SizeClaim;
 use crate::config::Trust;
 use crate::context::Timer;
 use crate::directory::saturate;
 use crate::download::{
-    Accepts, BUSY_RETRY, Backoff, Download, Limits, Mandate, OutgoingRequest, Provenance, RETRY, Received, Source,
-    Timeout,
+    Accepts, BUSY_RETRY, Backoff, Download, Limits, Mandate, OutgoingRequest, Promise, Provenance, RETRY, Received,
+    Source, Timeout,
 };
-use crate::grid::{Mask, Object, Pieces};
+use crate::grid::{MAX_PIECES, Mask, Object, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, End, Event, Incident, OutgoingId};
-use crate::protocol::{Frame, HaveMap, Holder, Other, PieceRequest, RequestMode, Size};
+use crate::protocol::{Frame, HaveMap, Holder, Other, PASSES_OVER, PieceRequest, RequestMode, Size, Urgency};
 use crate::registries::RegistryHealth;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
@@ -24,10 +25,14 @@ use crate::view::Peer;
 const RUN_TIME: Duration = Duration::from_millis(50);
 /// Piece times for which the next piece of a reader waits behind other waiting peers.
 const CHAIN_PIECES: u32 = 3;
+/// The piece that a ping asks for. It is no load for the peer.
+const PING: u32 = MAX_PIECES - 1;
 
 impl Scheduler {
     /// Requests a piece, and those of its group that need the same source.
     pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
+        let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral) && self.passes_home_over(at);
+        self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
         let (object, group) = (at.object, at.group());
         let scope = Scope { peer, object, group, mode };
@@ -45,12 +50,16 @@ impl Scheduler {
             mask,
             offset,
             mode,
-            below: batch().map(Download::ceiling).min().filter(|_| !is_probe).unwrap_or(0),
+            below: batch().map(Download::ceiling).min().filter(|_| !is_probe).unwrap_or(0).min(if passes_over {
+                PASSES_OVER
+            } else {
+                u8::MAX
+            }),
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
-            backlog: self.uploads.backlog(),
+            backlog: self.stated_backlog(object),
         };
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
         state.speculative = speculative;
@@ -66,6 +75,35 @@ impl Scheduler {
             });
         }
         self.peers.health.requested(peer, mask.len());
+        self.cx.emit(Command::Request { outgoing, to: peer, request });
+    }
+
+    /// Asks for a piece beyond the end of a blob, which every release answers at once.
+    pub(super) fn ping(&mut self, peer: Peer, object: Object) {
+        let at = object.at(PING);
+        if self.requests.iter().any(|request| request.scope.peer == peer && request.expects(at.piece)) {
+            return;
+        }
+        let scope = Scope { peer, object, group: at.group(), mode: RequestMode::CachedOnly };
+        let blob = self.catalog.get(object);
+        let request = PieceRequest {
+            object,
+            size: blob.size.any(),
+            origin: self.catalog.origin(object).clone(),
+            group: scope.group,
+            mask: at.mask(),
+            offset: 0,
+            mode: scope.mode,
+            below: 0,
+            urgency: Urgency::Demand,
+            can_read: false,
+            unauthorized: false,
+            have: blob.advertised().cloned().unwrap_or_default(),
+            backlog: self.stated_backlog(object),
+        };
+        let state = OutgoingRequest::new(&self.cx, scope, &request, false);
+        let outgoing = self.requests.insert(&mut self.cx, state);
+
         self.cx.emit(Command::Request { outgoing, to: peer, request });
     }
 
@@ -87,7 +125,7 @@ impl Scheduler {
                 && download.urgency() == first.urgency()
                 && download.wants_hedge() == first.wants_hedge()
                 && download.accepts() != Accepts::RegistryOnly
-                && download.lease_from().is_none()
+                && download.lease_from() == first.lease_from().filter(|_| scope.mode == RequestMode::CachedOnly)
                 && (download.received.bytes == 0 || download.received.from != Provenance::Peers)
                 && self.is_untried(download, &scope.peer);
             if joins { mask.or(other.mask()) } else { mask }
@@ -139,6 +177,16 @@ impl Scheduler {
         }
         match frame {
             Frame::Pending { depth, retry_after, .. } => {
+                if let Some(request) = self.requests.get_mut(id) {
+                    request.promise = match depth {
+                        None => Promise::Queued,
+                        Some(0) if retry_after <= HELD_UP => Promise::Reading,
+                        Some(_) => Promise::Relaying,
+                    };
+                    if retry_after == HELD_UP {
+                        request.excuse(&self.cx);
+                    }
+                }
                 if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
                     let wait = Duration::from_millis(retry_after.into());
                     self.registries.backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
@@ -147,14 +195,14 @@ impl Scheduler {
             }
             Frame::Refer { holders, .. } => self.referred(id, scope, mask, &holders),
             Frame::Busy { holders, .. } => self.busy(id, scope, mask, &holders),
-            Frame::Gone { .. } | Frame::Denied { .. } => {
-                for at in scope.places(mask) {
-                    self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
-                    self.give_back(id, at, Backoff::Failed(now + RETRY));
-                }
-            }
+            Frame::Gone { .. } | Frame::Denied { .. } => scope.places(mask).for_each(|at| self.missed(id, scope, at)),
             Frame::Lease { .. } => scope.places(mask).for_each(|at| self.lease_offered(id, scope, at)),
-            Frame::Map(map) => self.mapped(scope, map),
+            Frame::Map(map) => {
+                if let Some(request) = self.requests.get_mut(id) {
+                    request.streamed = map.coming.in_group(scope.group);
+                }
+                self.mapped(scope, map);
+            }
             Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
         }
     }
@@ -168,7 +216,7 @@ impl Scheduler {
         }
     }
 
-    fn drop_unstarted_read(&mut self, at: Place) {
+    pub(super) fn drop_unstarted_read(&mut self, at: Place) {
         if let Some(read) =
             self.downloads.get(at).filter(|download| download.received.bytes == 0).and_then(Download::read)
         {
@@ -204,15 +252,41 @@ impl Scheduler {
         }
     }
 
+    fn missed(&mut self, id: OutgoingId, scope: Scope, at: Place) {
+        let now = self.cx.now;
+        let was_wrong_role =
+            scope.mode == RequestMode::Holder && self.homes(at.object, scope.group).zone.first() == Some(&scope.peer);
+        let mut backoff = Backoff::Failed(now + RETRY);
+        // A ping has no download.
+        if let Some(download) = self.downloads.get_mut(at) {
+            self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
+            if was_wrong_role && !std::mem::replace(&mut download.attempts.home_missed, true) {
+                backoff = Backoff::Busy(now);
+            }
+        }
+        self.give_back(id, at, backoff);
+    }
+
     fn referred(&mut self, id: OutgoingId, scope: Scope, mask: Mask, holders: &[Holder]) {
         let now = self.cx.now;
         let useful = scope.mode == RequestMode::Home && holders.iter().any(|holder| self.usable(&holder.peer));
         if useful {
             self.note_holders(scope, holders);
         }
+        // The home node cannot know which holders this node finds slow.
+        let names_slow_peer = !useful
+            && scope.mode == RequestMode::Home
+            && holders.iter().any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
         for at in scope.places(mask) {
-            self.give_back(id, at, if useful { Backoff::Busy(now) } else { Backoff::Failed(now + RETRY) });
+            self.give_back(
+                id,
+                at,
+                if useful || names_slow_peer { Backoff::Busy(now) } else { Backoff::Failed(now + RETRY) },
+            );
             self.downloads.update(at, |download| {
+                if names_slow_peer {
+                    download.refuse_referrals();
+                }
                 download.attempts.referrals += 1;
                 download.progress.last = now;
             });
@@ -275,20 +349,19 @@ impl Scheduler {
         self.heard(id);
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
         let (at, more) = (request.scope.object.at(piece), request.received(piece, got, self.cx.now));
-        // A peer must not buy time by being slow.
-        let is_outlier = request.is_very_slow(&self.cx) && !self.cx.timing.pieces(1).is_zero();
-        for at in request.scope.places(request.mask()) {
+        let scope = request.scope;
+        for at in scope.places(request.mask()) {
             self.downloads.update(at, |download| download.progress.last = self.cx.now);
         }
-        if !is_outlier {
-            self.sample_throughput(more);
-        }
+        self.sample_throughput(more);
         let Some(download) = self.downloads.get_mut(at) else { return };
         let before = if download.received.from == Provenance::Peers { download.received.bytes } else { 0 };
         download.received = Received { bytes: before.max(got), from: Provenance::Peers };
         download.set_depth_if_unknown(1);
+        let sources = if more.is_none() { download.sources().to_vec() } else { Vec::new() };
+        self.credit(scope.peer, at.object, more.unwrap_or(got.saturating_sub(before)));
         if more.is_none() {
-            for source in download.sources().to_vec() {
+            for source in sources {
                 if !self.is_receiving(source, piece) {
                     self.drop_source(source, at);
                 }
@@ -305,7 +378,7 @@ impl Scheduler {
         if scope.mode != RequestMode::CachedOnly {
             self.checks.run_deferred(&mut self.cx, at.object, true);
         }
-        self.peers.health.delivered(scope.peer);
+        self.peers.health.delivered(scope.peer, self.cx.now);
         self.has_other_readers(id, scope, at.mask());
         self.settle(id, at);
         self.complete_piece(Some(id), at);
@@ -350,11 +423,11 @@ impl Scheduler {
             }
             Timeout::Deadline { unproductive: true } => self.mark_unproductive(scope.peer),
             Timeout::Deadline { unproductive: false } => {}
-            Timeout::NotYet { next, unanswered, stalled, slow } => {
-                if unanswered {
+            Timeout::NotYet { next, unanswered, stalled } => {
+                if unanswered && scope.places(mask).any(|at| self.downloads.get(at).is_some()) {
                     self.cx.emit(Command::Count(Incident::Hedge));
                 }
-                for at in scope.places(mask).filter(|at| unanswered || stalled || slow == Some(at.piece)) {
+                for at in scope.places(mask).filter(|_| unanswered || stalled) {
                     self.downloads.set_hedge(at, true);
                     self.downloads.wake(at.object);
                 }
@@ -386,6 +459,9 @@ impl Scheduler {
     /// Takes a piece off a request; returns the peer if it was expected there.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
         let peer = self.requests.settle(id, at.piece)?;
+        if at.piece == PING && self.downloads.get(at).is_none() {
+            return Some(peer);
+        }
         self.peers.health.settled(peer);
         self.downloads.unassign(at, Source::Peer(id));
         self.downloads.wake(at.object);
@@ -400,13 +476,8 @@ impl Scheduler {
     }
 
     pub(super) fn drop_from_request(&mut self, id: OutgoingId, at: Place) {
-        let was_slow = self.requests.get(id).is_some_and(|request| request.is_very_slow(&self.cx));
-        if let Some(peer) = self.settle(id, at).filter(|_| self.requests.get(id).is_none()) {
+        if self.settle(id, at).is_some() && self.requests.get(id).is_none() {
             self.cx.emit(Command::Cancel { outgoing: id });
-            // Another source was faster, so this node's link was not the limit.
-            if was_slow {
-                self.mark_unproductive(peer);
-            }
         }
     }
 

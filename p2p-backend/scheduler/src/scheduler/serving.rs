@@ -5,18 +5,21 @@ use std::time::Duration;
 
 use super::leasing::lessor_depth;
 use crate::context::Timer;
+use crate::download::{Accepts, Source};
 use crate::grid::{Mask, Object, PIECE, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
-use crate::protocol::{Frame, HaveMap, PieceRequest, RequestMode, Size};
+use crate::protocol::{Frame, HaveMap, PASSES_OVER, PieceRequest, RequestMode, Size};
 use crate::scheduler::Scheduler;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
 
 /// The latest first keepalive; before the peer hedges.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
-/// A registry that sends nothing for this long within a piece has paused.
-const REGISTRY_STALL: Duration = Duration::from_millis(500);
+/// A registry that sends nothing for this long is late.
+const REGISTRY_LATE: Duration = Duration::from_millis(500);
+/// The backoff with which a keepalive says so.
+pub(super) const HELD_UP: u32 = 1;
 /// A receiver of less than 17 KiB/s is cut off.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -128,7 +131,7 @@ impl Scheduler {
                     || u32::from(self.uploads.backlog()) < 2 * self.cx.config.backlog)
             {
                 self.uploads.enqueue(id, at);
-            } else if self.depth(at).is_some_and(|depth| depth < below) && !self.has_most_waiters(at) {
+            } else if self.depth(at).is_some_and(|depth| depth < below) && self.admits_waiter(at, scope.peer) {
                 self.add_waiter(id, at);
             } else if is_cached || self.downloads.get(at).is_some() {
                 busy = busy.or(at.mask());
@@ -155,13 +158,21 @@ impl Scheduler {
             RequestMode::Home => self.refer(id, scope, below, cached, missing),
             _ => self.shed_load(id, scope, cached),
         });
-        if self.lease_to_sole_reader(id, mask.and(missing)) {
+        if self.lease_to_requester(id, mask.and(missing)) {
             mask = mask.and(cached);
         }
         for at in scope.places(mask) {
             if cached.has(at.piece) {
                 self.uploads.enqueue(id, at);
                 continue;
+            }
+            if can_read
+                && self.registries.is_out_of_reach(self.catalog.origin(at.object), self.cx.now)
+                && self
+                    .downloads
+                    .is(at, |download| download.lease_from().is_none() && download.accepts() == Accepts::AnyPeer)
+            {
+                self.drop_unstarted_read(at);
             }
             if let Some(download) = self.begin(at, urgency, Order::InOrder) {
                 download.for_peers = true;
@@ -187,7 +198,7 @@ impl Scheduler {
         let load = |peer: &Peer| self.may_refer(peer, scope).then(|| self.peers.health.load(peer, now));
         let referrals = [
             group.refer(missing.without(eager), start, true, load, &self.cx),
-            group.refer(eager, start, below < u8::MAX, load, &self.cx),
+            group.refer(eager, start, below < PASSES_OVER, load, &self.cx),
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
             let Some(first) = holders.first() else { return referred };
@@ -241,6 +252,13 @@ impl Scheduler {
         self.uploads.has_most_waiters(at, self.peers.view(), &self.cx.config)
     }
 
+    /// A peer that is turned away for long reads the registry, and all that ask the home node depend on its copy.
+    fn admits_waiter(&self, at: Place, peer: Peer) -> bool {
+        !self.has_most_waiters(at)
+            || self.is_held_up(at, REGISTRY_LATE)
+            || self.downloads.is(at, |download| download.lease_from() == Some(peer))
+    }
+
     fn add_waiter(&mut self, id: IncomingId, at: Place) {
         self.uploads.wait(id, at);
         if let Some(depth) = self.depth(at) {
@@ -292,15 +310,28 @@ impl Scheduler {
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
             // A stalled registry is failing too, and peers wait longer if several home nodes report that.
-            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, REGISTRY_STALL));
-            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(has_paused.into());
+            let has_paused =
+                scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.is_held_up(at, REGISTRY_LATE));
+            let held_up = if has_paused { HELD_UP } else { 0 };
+            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
+            // Without a depth the wait counts against this node, and not against the registry.
+            let is_cut_off = self.registries.is_out_of_reach(self.catalog.origin(scope.object), now);
             for (depth, mask) in by_depth {
-                self.cx.answer(id, Frame::Pending { mask, depth: Some(depth), retry_after });
+                let reads = depth == 0
+                    || scope.places(mask).any(|at| self.downloads.is(at, |download| download.read().is_some()));
+                self.cx.answer(
+                    id,
+                    Frame::Pending { mask, depth: Some(depth).filter(|_| !(is_cut_off && reads)), retry_after },
+                );
             }
             if !queued.is_empty() && now < due {
                 next = due;
             } else if !queued.is_empty() {
-                self.cx.answer(id, Frame::Pending { mask: queued, depth: None, retry_after: 0 });
+                let waits_for_registry = below > 0 && self.uploads.ahead_of(id).any(|at| self.reads.is_streaming(at));
+                self.cx.answer(
+                    id,
+                    Frame::Pending { mask: queued, depth: waits_for_registry.then_some(0), retry_after: held_up },
+                );
             }
         }
         if self.uploads.get(id).is_some() {
@@ -308,10 +339,16 @@ impl Scheduler {
         }
     }
 
-    /// Whether the registry has sent no byte of a begun piece for this long.
+    /// Whether a registry that can be reached has sent nothing for this long, to this node or to the peer for which it waits.
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
-        self.downloads.is(at, |download| self.cx.now.since(download.progress.last) >= time)
-            && self.reads.is_streaming(at)
+        let now = self.cx.now;
+        let is_late = |source: &Source| match *source {
+            Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_excused(now)),
+            Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
+                now.since(read.heard) >= time && !self.registries.is_out_of_reach(&read.request.origin, now)
+            }),
+        };
+        self.downloads.is(at, |download| download.sources().iter().any(is_late))
     }
 
     pub(super) fn start_uploads(&mut self) {

@@ -104,7 +104,8 @@ impl Scheduler {
             Plan::Read(origin, credential, candidates) => {
                 candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
                 // A new home node waits for their answers: a registry that is nearer than they are would always win.
-                if candidates.is_empty() || hedges || !self.peers.awaits_reports(&self.cx) {
+                let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
+                if candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
                     self.read(at, origin, credential);
                 }
             }
@@ -130,6 +131,7 @@ impl Scheduler {
             self.abandon(at);
         }
         self.downloads.get_mut(at)?.start(now);
+        self.recall_if_needed(at);
         if self.uploads.waiters(at).next().is_none() {
             self.downloads.update(at, Download::release_depth);
         }
@@ -148,11 +150,22 @@ impl Scheduler {
             Urgency::Demand => 1,
         };
         let hedges = download.wants_hedge();
+        if hedges && download.read().is_some() {
+            return self
+                .best_holder(at)
+                .filter(|_| accepts == Accepts::AnyPeer)
+                .map(|holder| Plan::Request(holder, RequestMode::Holder));
+        }
         // A request has its own timeouts.
         let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * factor, now);
         // One read at a time: lateness is no evidence, and all nodes may be late together.
         if must_read || (is_overdue && self.reads.fallbacks() == 0) {
-            let plan = if must_read { self.plan_read(at, Vec::new()) } else { self.plan_takeover(at) }?;
+            let plan = if must_read {
+                let candidates = self.candidates_under_lease(at);
+                self.plan_read(at, candidates)
+            } else {
+                self.plan_takeover(at)
+            }?;
             if is_overdue && self.has_peers() && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 self.downloads.get_mut(at)?.mandate.get_or_insert(Mandate::Fallback);
@@ -205,7 +218,7 @@ impl Scheduler {
     }
 
     /// Whether a piece has local readers, and the registry's last word to each was a refusal.
-    fn are_readers_refused(&self, at: Place) -> bool {
+    pub(super) fn are_readers_refused(&self, at: Place) -> bool {
         let is_revoked = |access| {
             self.credential_for(at).is_none()
                 && !self.auth.is_fresh(access, self.cx.now)
@@ -236,12 +249,16 @@ impl Scheduler {
             let is_new = self.peers.awaits_reports(&self.cx);
             // A read would bring the whole blob a second time. The keeper is asked when the search has ended.
             let has_keeper = self.is_unranged(at.object) && self.keeper(at.object).is_some();
-            return if is_new || has_keeper { None } else { self.plan_read(at, Vec::new()) };
+            return if is_new || has_keeper || self.directory.is_leased(at, self.cx.now) {
+                None
+            } else {
+                self.plan_read(at, Vec::new())
+            };
         }
         // A holder may itself wait without success, and the home node knows others.
         let first = self.requests.of(*download.sources().first()?)?;
         let home = self.peers.first_usable(&homes.zone, self.cx.now)?;
-        let is_doubted = first.scope.mode == RequestMode::Holder && (first.is_stalled(&self.cx) || first.is_slow());
+        let is_doubted = first.scope.mode == RequestMode::Holder && first.is_stalled(&self.cx);
         (is_doubted && self.is_untried(download, &home)).then_some(Plan::Request(home, RequestMode::NoReferral))
     }
 
@@ -253,10 +270,13 @@ impl Scheduler {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
                 let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
-                // A busy or slow peer sends a replica all the same.
+                // A busy peer sends a replica all the same.
                 let has_failed =
                     matches!(download.attempts.backoff(&peer), Some(Backoff::Failed(until)) if until > self.cx.now);
-                let suits = peer != self.peers.me && !has_failed && self.peers.health.is_reachable(&peer, self.cx.now);
+                let suits = peer != self.peers.me
+                    && !has_failed
+                    && self.peers.health.is_reachable(&peer, self.cx.now)
+                    && !self.peers.lateness.is_passed_over(&peer, self.cx.now);
                 if !waits && suits && !candidates.contains(&peer) {
                     candidates.push(peer);
                 }
@@ -304,6 +324,10 @@ impl Scheduler {
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(origin, credential, candidates));
         }
+        if self.registries.is_out_of_reach(&origin, now) && self.leave_to_waiter(at) {
+            return self.downloads.get(at).map(|_| Plan::Wait(now + BUSY_RETRY));
+        }
+        let download = self.downloads.get(at)?;
         let backoff = if download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
             Registries::any_backoff
         } else {
@@ -331,7 +355,7 @@ impl Scheduler {
         }
     }
 
-    fn credential_for(&self, at: Place) -> Option<(Credential, &Origin)> {
+    pub(super) fn credential_for(&self, at: Place) -> Option<(Credential, &Origin)> {
         self.token_for(at).or_else(|| {
             let usual = self.catalog.origin(at.object);
             let origin = self.accesses(at).next().map_or(usual, |access| &access.origin);
@@ -441,6 +465,25 @@ impl Scheduler {
         let rest = self.peers.view().homes_among(&at.object, at.group(), |peer| *peer == me || self.usable(peer));
         let mut above = rest.into_iter().take_while(|peer| *peer != me);
         above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)
+    }
+
+    /// Whether this node finds the home node of a piece slow.
+    pub(super) fn passes_home_over(&mut self, at: Place) -> bool {
+        let homes = self.homes(at.object, at.group());
+        homes.zone.first().is_some_and(|home| self.peers.lateness.is_passed_over(home, self.cx.now))
+    }
+
+    /// Returns the peers that a lease holder asks for replicas, because not all holders have reported to the node that gave the lease.
+    fn candidates_under_lease(&mut self, at: Place) -> Vec<Peer> {
+        let unsearched = self
+            .downloads
+            .get(at)
+            .filter(|download| !download.attempts.searched && download.accepts() == Accepts::AnyPeer);
+        let Some(lessor) = unsearched.and_then(Download::lease_from) else { return Vec::new() };
+        if !self.peers.is_recent(&lessor, self.cx.now) && !self.passes_home_over(at) {
+            return Vec::new();
+        }
+        self.replica_candidates(at).into_iter().filter(|peer| *peer != lessor).collect()
     }
 
     /// Whether this node brings a piece into its zone.

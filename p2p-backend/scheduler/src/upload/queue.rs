@@ -100,6 +100,10 @@ impl UploadQueue {
         self.slots.push_back((upload.incoming, now, self.finished));
     }
 
+    pub(super) fn running(&self) -> impl Iterator<Item = Place> {
+        self.running.values().map(|(upload, _)| upload.at)
+    }
+
     pub(super) fn started(&self, incoming: IncomingId) -> Option<Time> {
         self.running.get(&incoming).map(|(_, started)| *started)
     }

@@ -49,7 +49,8 @@ fn refused_lease_holder_does_not_wait_for_itself() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(NOW), view(&[]));
     let request = PieceRequest { mask: Mask::of(0), ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand) };
-    let first = scheduler.step(at(NOW), asked(other(1), 1, PieceRequest { can_read: true, ..request.clone() }));
+    let first =
+        scheduler.step(at(NOW), asked(other(1), 1, PieceRequest { can_read: true, backlog: 1, ..request.clone() }));
     scheduler.step(at(NOW), Event::ReadEnded { reading: reading(&first), end: ReadEnd::Denied });
     assert!(scheduler.directory.is_leased(OBJECT.at(0), at(NOW)));
     let commands = scheduler.step(at(NOW), asked(other(1), 2, request));

@@ -2,9 +2,9 @@
 
 use super::*;
 
-const START: u64 = 100_000;
+pub(super) const START: u64 = 100_000;
 
-fn settled(peers: u8) -> Scheduler {
+pub(super) fn settled(peers: u8) -> Scheduler {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(10_000), view(&(1..=peers).map(other).collect::<Vec<_>>()));
     until(&mut scheduler, at(START));
@@ -12,13 +12,13 @@ fn settled(peers: u8) -> Scheduler {
 }
 
 /// Returns the first piece of a group in which this node has that rank, and the group's home nodes.
-fn ranked(scheduler: &Scheduler, rank: usize) -> (u32, Vec<Peer>) {
+pub(super) fn ranked(scheduler: &Scheduler, rank: usize) -> (u32, Vec<Peer>) {
     let mut groups = (0..25).map(|group| (group * GROUP, scheduler.peers.view().homes(&ME, &OBJECT, group).all));
     groups.find(|(_, homes)| homes[rank] == ME).expect("one of so many groups")
 }
 
 /// Returns a scheduler that has asked the home node for a piece, and is the next in rank.
-fn asking() -> (Scheduler, OutgoingId, Peer, u32) {
+pub(super) fn asking() -> (Scheduler, OutgoingId, Peer, u32) {
     let mut scheduler = settled(3);
     let (piece, homes) = ranked(&scheduler, 1);
     let (outgoing, to, _) =
@@ -67,11 +67,16 @@ fn home_with_stalled_registry_is_awaited() {
             let now = at(START + 100 + tenth * 100);
             let mut commands = until(&mut scheduler, now);
             commands.extend(scheduler.step(now, Event::Reported { from: home, report: Report::default() }));
-            is_quiet(&commands)
+            let mut pings = asks(&commands);
+            pings.retain(|(_, to, _)| *to == home);
+            for (outgoing, _, request) in &pings {
+                scheduler.step(now, Event::Framed { outgoing: *outgoing, frame: Frame::Gone { mask: request.mask } });
+            }
+            asks(&commands).len() == pings.len() && reads(&commands).is_empty()
         })
     };
     assert!(wait(0..15), "longer than the home node waits itself");
-    assert!(!wait(15..40), "only for a limited time");
+    assert!(!wait(15..45), "only for a limited time");
 }
 
 #[test]

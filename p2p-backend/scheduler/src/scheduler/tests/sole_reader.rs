@@ -48,16 +48,16 @@ fn home_reads_for_ineligible_peers() {
         ("alone", reader(), None, true),
         ("alone, and has some", reader(), Some(known(other(1))), true),
         ("alone, and a home looks for copies", reader(), Some(asked(other(2), 1, copies)), true),
-        ("another peer reads it", reader(), Some(known(other(2))), false),
+        ("another peer reads it", reader(), Some(known(other(2))), true),
         ("a local reader reads it", reader(), Some(want(1, 0..1, Urgency::Demand, None)), false),
         ("cannot read", PieceRequest { can_read: false, ..reader() }, None, false),
         ("sends to others", PieceRequest { backlog: 1, ..reader() }, None, false),
         ("prefetches", PieceRequest { urgency: Urgency::Prefetch, ..reader() }, None, false),
-        ("others ask, too", reader(), Some(asked(other(2), 1, busy)), false),
+        ("others ask, too", reader(), Some(asked(other(2), 1, busy)), true),
         ("followed a failed referral", PieceRequest { mode: RequestMode::NoReferral, ..reader() }, None, false),
-        ("may not be public", PieceRequest { origin: "a.example/team/other".into(), ..reader() }, None, false),
+        ("may not be public", PieceRequest { origin: "a.example/team/other".into(), ..reader() }, None, true),
     ];
-    for (what, request, before, alone) in cases {
+    for (what, request, before, is_leased) in cases {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[]));
         scheduler.step(at(100_000), free());
@@ -66,7 +66,7 @@ fn home_reads_for_ineligible_peers() {
         let commands = scheduler.step(at(100_001), asked(other(1), 2, PieceRequest { group: 5, ..request }));
         assert_eq!(
             (leases(&commands).len(), reads(&commands).len()),
-            (alone.into(), (!alone).into()),
+            (is_leased.into(), (!is_leased).into()),
             "{what}: {commands:?}"
         );
     }

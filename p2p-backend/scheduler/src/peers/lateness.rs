@@ -1,0 +1,120 @@
+//! How much longer than necessary each peer has made this node wait, and which peers are passed over for that.
+//!
+//! Waiting for a peer adds to its *debt*, and its bytes pay that off. The debt outlives requests and blobs, so many short delays count
+//! like a long one. No message but bytes lowers it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::time::Time;
+use crate::view::Peer;
+
+/// How long a peer is passed over the first time.
+const FIRST_BACKOFF: Duration = Duration::from_secs(10);
+/// Each relapse doubles that, up to 160 s.
+const MAX_DOUBLINGS: u32 = 4;
+/// A peer that was not late for this long after its backoff starts anew.
+const MEMORY: Duration = Duration::from_secs(300);
+/// While a peer is not waited for, its debt falls this many times more slowly than it rises.
+const DECAY: u32 = 4;
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// Two pauses within this time are a stutter.
+const STUTTER: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy)]
+struct Backoff {
+    until: Time,
+    doublings: u32,
+    is_recalled: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    began: Time,
+    noticed: Time,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Lateness {
+    debts: BTreeMap<Peer, Duration>,
+    backoffs: BTreeMap<Peer, Backoff>,
+    pauses: BTreeMap<Peer, Pause>,
+    pings: BTreeMap<Peer, Time>,
+}
+
+impl Lateness {
+    /// Time has passed, in which this node has waited for these peers.
+    pub(crate) fn advance(&mut self, awaited: &BTreeSet<Peer>, time: Duration) {
+        self.debts.retain(|peer, debt| {
+            if !awaited.contains(peer) {
+                *debt = debt.saturating_sub(time / DECAY);
+            }
+            !debt.is_zero()
+        });
+        for peer in awaited {
+            *self.debts.entry(*peer).or_default() += time;
+        }
+    }
+
+    pub(crate) fn debt(&self, peer: &Peer) -> Duration {
+        self.debts.get(peer).copied().unwrap_or_default()
+    }
+
+    /// Counts the peers with at least this debt.
+    pub(crate) fn debtors(&self, least: Duration) -> usize {
+        self.debts.values().filter(|debt| **debt >= least).count()
+    }
+
+    /// Whether a ping is due; it counts as sent then.
+    pub(crate) fn takes_ping(&mut self, peer: Peer, now: Time) -> bool {
+        self.pings.retain(|_, sent| now.since(*sent) < PING_INTERVAL);
+        *self.pings.entry(peer).or_insert(now) == now
+    }
+
+    pub(crate) fn credit(&mut self, peer: Peer, time: Duration) {
+        self.debts.entry(peer).and_modify(|debt| *debt = debt.saturating_sub(time));
+    }
+
+    /// Notes a peer's silence, and forgives it unless another one came shortly before.
+    pub(crate) fn is_first_pause(&mut self, peer: Peer, began: Time, now: Time) -> bool {
+        self.pauses.retain(|_, pause| now.since(pause.noticed) < STUTTER);
+        self.debts.remove(&peer);
+        self.pauses.insert(peer, Pause { began, noticed: now }).is_none_or(|last| last.began == began)
+    }
+
+    pub(crate) fn pass_over(&mut self, peer: Peer, now: Time) {
+        let doublings = self.backoffs.get(&peer).map_or(0, |last| (last.doublings + 1).min(MAX_DOUBLINGS));
+        self.backoffs
+            .insert(peer, Backoff { until: now + FIRST_BACKOFF * (1 << doublings), doublings, is_recalled: false });
+        self.debts.remove(&peer);
+    }
+
+    pub(crate) fn is_passed_over(&self, peer: &Peer, now: Time) -> bool {
+        self.backoffs.get(peer).is_some_and(|backoff| backoff.until > now && !backoff.is_recalled)
+    }
+
+    pub(crate) fn passed_over(&self, now: Time) -> usize {
+        self.backoffs.keys().filter(|peer| self.is_passed_over(peer, now)).count()
+    }
+
+    /// The peers that are passed over are needed after all, and are asked for a while however slow they are.
+    pub(crate) fn recall(&mut self, now: Time) {
+        for backoff in self.backoffs.values_mut().filter(|backoff| backoff.until > now) {
+            backoff.is_recalled = true;
+            backoff.until = now + FIRST_BACKOFF;
+        }
+    }
+
+    pub(crate) fn is_recalled(&self, peer: &Peer, now: Time) -> bool {
+        self.backoffs.get(peer).is_some_and(|backoff| backoff.until > now && backoff.is_recalled)
+    }
+
+    pub(super) fn forget(&mut self, peer: &Peer) {
+        self.debts.remove(peer);
+        self.backoffs.remove(peer);
+    }
+
+    pub(super) fn clean_up(&mut self, now: Time) {
+        self.backoffs.retain(|_, backoff| now.since(backoff.until) < MEMORY);
+    }
+}

@@ -1,0 +1,105 @@
+//! The reader's clock, and home nodes that cannot serve well.
+
+use super::slow_peers::{START, asking, ranked, settled};
+use super::*;
+use crate::protocol::PASSES_OVER;
+
+/// Lets the home node send at 1 Mbit/s for three seconds, or until it is passed over. All other requests are answered at once.
+fn trickle(is_streamed: bool) -> (Scheduler, Peer, Vec<Command>) {
+    let (mut scheduler, outgoing, home, piece) = asking();
+    let pieces = Pieces::from(piece..piece + 1);
+    let map = if is_streamed {
+        HaveMap { coming: pieces, ..HaveMap::default() }
+    } else {
+        HaveMap { have: pieces, ..HaveMap::default() }
+    };
+    scheduler.step(at(START + 1), Event::Framed { outgoing, frame: Frame::Map(map) });
+    for turn in 1..=100 {
+        let now = at(START + u64::from(turn) * 30);
+        let mut commands = until(&mut scheduler, now);
+        commands.extend(scheduler.step(now, Event::Bytes { outgoing, piece, got: turn * 3750 }));
+        for (outgoing, _, request) in asks(&commands) {
+            commands.extend(scheduler.step(now, Event::Framed { outgoing, frame: Frame::Gone { mask: request.mask } }));
+        }
+        if !reads(&commands).is_empty() {
+            return (scheduler, home, commands);
+        }
+    }
+    (scheduler, home, Vec::new())
+}
+
+#[test]
+fn slow_sole_holder_is_passed_over_for_a_while() {
+    let (scheduler, home, commands) = trickle(false);
+    assert!(scheduler.cx.now < at(START + 1000) && reads(&commands).len() == 1, "{commands:?}");
+    assert_eq!(scheduler.slow_peers(at(START + 10_000)), [home]);
+    assert_eq!(scheduler.slow_peers(at(START + 11_000)), []);
+}
+
+#[test]
+fn home_behind_slow_registry_is_awaited() {
+    let (scheduler, home, commands) = trickle(true);
+    assert!(commands.is_empty() && scheduler.usable(&home), "{commands:?}");
+}
+
+#[test]
+fn slow_holder_is_asked_again_if_the_registry_does_not_help() {
+    let ends = [ReadEnd::Failed, ReadEnd::Denied, ReadEnd::Invalid, ReadEnd::RateLimited(Duration::from_secs(30))];
+    for end in ends.map(Some).into_iter().chain([None]) {
+        let (mut scheduler, home, commands) = trickle(false);
+        let now = scheduler.cx.now;
+        let access = Access { caller: None, object: OBJECT, origin: ORIGIN.into() };
+        scheduler.step(now, Event::Checked { access, verdict: Verdict::Granted });
+        let commands = match end {
+            Some(end) => scheduler.step(now, Event::ReadEnded { reading: reading(&commands), end }),
+            None => until(&mut scheduler, now + Duration::from_millis(1500)),
+        };
+        assert!(asks(&commands).iter().any(|(_, to, _)| *to == home), "{end:?}: {commands:?}");
+    }
+}
+
+fn able_reader(piece: u32) -> PieceRequest {
+    PieceRequest {
+        can_read: true,
+        backlog: 1,
+        ..request(OBJECT, ORIGIN, piece / GROUP, RequestMode::Home, Urgency::Demand)
+    }
+}
+
+fn only_leases(commands: &[Command]) -> bool {
+    let is_lease =
+        |command: &Command| matches!(command, Command::Answer { frame: Frame::Lease { mask: Mask::ALL }, .. });
+    commands.iter().any(is_lease) && asks(commands).is_empty() && reads(commands).is_empty()
+}
+
+#[test]
+fn next_home_does_not_ask_the_slow_one() {
+    for below in [PASSES_OVER, u8::MAX] {
+        let mut scheduler = settled(3);
+        let request = PieceRequest { below, ..able_reader(ranked(&scheduler, 1).0) };
+        let commands = scheduler.step(at(START), asked(other(4), 1, request));
+        assert_eq!(only_leases(&commands), below == PASSES_OVER, "{commands:?}");
+    }
+}
+
+#[test]
+fn home_without_disk_or_route_leases() {
+    let mut scheduler = settled(3);
+    let request = able_reader(ranked(&scheduler, 0).0);
+    assert_eq!(reads(&scheduler.step(at(START), asked(other(1), 1, request.clone()))).len(), 1);
+    let commands = scheduler.cannot_connect(at(START + 1), &ORIGIN.into());
+    assert!(only_leases(&commands), "{commands:?}");
+
+    let mut scheduler = settled(3);
+    scheduler.cannot_store(at(START));
+    assert!(only_leases(&scheduler.step(at(START), asked(other(1), 1, request))));
+}
+
+#[test]
+fn sick_home_reads_for_sick_peers() {
+    let mut scheduler = settled(3);
+    scheduler.cannot_store(at(START));
+    scheduler.cannot_connect(at(START), &ORIGIN.into());
+    let request = PieceRequest { can_read: false, ..able_reader(ranked(&scheduler, 0).0) };
+    assert_eq!(reads(&scheduler.step(at(START), asked(other(1), 1, request))).len(), 1);
+}

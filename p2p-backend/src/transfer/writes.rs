@@ -1,0 +1,98 @@
+//! The pieces that wait for the disk. A slow disk slows the reads of upstreams; one that hangs is bypassed.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// With so many, no read begins another piece.
+const MAX_PENDING: usize = 32;
+/// A disk that completes no write for this long is no place for the pieces of peers.
+const BEHIND: Duration = Duration::from_millis(500);
+/// After this time it hangs.
+const HUNG: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+struct State {
+    pending: usize,
+    /// The end of the last write, or the start of the first after a pause.
+    progress: Instant,
+}
+
+#[derive(Debug)]
+pub(super) struct Writes(watch::Sender<State>);
+
+/// Counts as pending until it is dropped.
+#[derive(Debug)]
+pub(super) struct Write(watch::Sender<State>);
+
+impl Writes {
+    pub(super) fn new() -> Self {
+        Self(watch::Sender::new(State { pending: 0, progress: Instant::now() }))
+    }
+
+    /// None if the piece must be passed on without being cached.
+    pub(super) fn begin(&self) -> Option<Write> {
+        let begins = self.0.send_if_modified(|state| {
+            if state.pending >= MAX_PENDING && state.progress.elapsed() >= HUNG {
+                return false;
+            }
+            if state.pending == 0 {
+                state.progress = Instant::now();
+            }
+            state.pending += 1;
+            true
+        });
+        begins.then(|| Write(self.0.clone()))
+    }
+
+    pub(super) fn are_behind(&self) -> bool {
+        let state = self.0.borrow();
+        state.pending > 0 && state.progress.elapsed() >= BEHIND
+    }
+
+    /// Waits until there is room for another piece, or the disk hangs.
+    pub(super) async fn room(&self) {
+        let mut changes = self.0.subscribe();
+        loop {
+            let State { pending, progress } = *changes.borrow_and_update();
+            if pending < MAX_PENDING || tokio::time::timeout_at(progress + HUNG, changes.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn finished(&self) {
+        // It fails only without the sender, which is `self`.
+        drop(self.0.subscribe().wait_for(|state| state.pending == 0).await);
+    }
+}
+
+impl Drop for Write {
+    fn drop(&mut self) {
+        self.0.send_modify(|state| *state = State { pending: state.pending - 1, progress: Instant::now() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_disk_is_waited_for_once_and_bypassed_until_it_writes() {
+        let writes = Writes::new();
+        tokio::time::sleep(10 * HUNG).await;
+        let mut pending: Vec<Write> =
+            (0..=MAX_PENDING).map(|_| writes.begin().expect("an idle disk does not hang")).collect();
+        assert!(!writes.are_behind());
+
+        let began = Instant::now();
+        writes.room().await;
+        writes.room().await;
+        assert_eq!(began.elapsed(), HUNG);
+        assert!(writes.are_behind() && writes.begin().is_none());
+
+        pending.pop();
+        assert!(!writes.are_behind() && writes.begin().is_some());
+    }
+}
