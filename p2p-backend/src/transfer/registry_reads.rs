@@ -196,10 +196,14 @@ impl Transfer {
             self.take_over(&pin, piece, prefix).await;
             prefix.iter().for_each(|bytes| _ = hash.update(bytes));
             let start = body.at;
+            let mut _expected = None;
             while body.at < extent.end {
                 let at = body.at;
                 let bytes = self.next(&mut body, extent.end).await?;
 
+                if body.at == extent.end {
+                    _expected = Some(self.driver.writes.expect().await);
+                }
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
                 if body.at == extent.end {
                     self.let_readers_go_first(at == start).await;

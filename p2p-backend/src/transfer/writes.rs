@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use tokio::time::Instant;
 
 /// With so many, no read begins another piece.
@@ -20,7 +20,11 @@ struct State {
 }
 
 #[derive(Debug)]
-pub(super) struct Writes(watch::Sender<State>);
+pub(super) struct Writes {
+    state: watch::Sender<State>,
+    /// Shared by the pieces that were served, and whose writes are about to begin.
+    served: RwLock<()>,
+}
 
 /// Counts as pending until it is dropped.
 #[derive(Debug)]
@@ -28,12 +32,12 @@ pub(super) struct Write(watch::Sender<State>);
 
 impl Writes {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(State { pending: 0, progress: Instant::now() }))
+        Self { state: watch::Sender::new(State { pending: 0, progress: Instant::now() }), served: RwLock::default() }
     }
 
     /// None if the piece must be passed on without being cached.
     pub(super) fn begin(&self) -> Option<Write> {
-        let begins = self.0.send_if_modified(|state| {
+        let begins = self.state.send_if_modified(|state| {
             if state.pending >= MAX_PENDING && state.progress.elapsed() >= HUNG {
                 return false;
             }
@@ -43,17 +47,17 @@ impl Writes {
             state.pending += 1;
             true
         });
-        begins.then(|| Write(self.0.clone()))
+        begins.then(|| Write(self.state.clone()))
     }
 
     pub(super) fn are_behind(&self) -> bool {
-        let state = self.0.borrow();
+        let state = self.state.borrow();
         state.pending > 0 && state.progress.elapsed() >= BEHIND
     }
 
     /// Waits until there is room for another piece, or the disk hangs.
     pub(super) async fn room(&self) {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.state.subscribe();
         loop {
             let State { pending, progress } = *changes.borrow_and_update();
             if pending < MAX_PENDING || tokio::time::timeout_at(progress + HUNG, changes.changed()).await.is_err() {
@@ -62,9 +66,16 @@ impl Writes {
         }
     }
 
+    /// Keeps [`Self::finished`] waiting while a piece is hashed.
+    pub(super) async fn expect(&self) -> RwLockReadGuard<'_, ()> {
+        self.served.read().await
+    }
+
     pub(super) async fn finished(&self) {
+        drop(self.served.write().await);
+
         // It fails only without the sender, which is `self`.
-        drop(self.0.subscribe().wait_for(|state| state.pending == 0).await);
+        drop(self.state.subscribe().wait_for(|state| state.pending == 0).await);
     }
 }
 
