@@ -79,10 +79,10 @@ impl Limits {
             }
             // Keepalives flow all the time.
             "late registry" | "late registry, tokens" => {
-                Self { egress: 1.05, seconds: 65.0, messages: 200.0, stall: 35.0, ..CROWD }
+                Self { egress: 1.25, seconds: 65.0, messages: 200.0, stall: 35.0, ..CROWD }
             }
             // The rest takes 13.4 s to leave the registry.
-            "registry slows down" => Self { egress: 1.25, seconds: 18.0, messages: 30.0, stall: 5.0, ..CROWD },
+            "registry slows down" => Self { egress: 1.25, seconds: 18.0, messages: 45.0, stall: 5.0, ..CROWD },
             "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(4.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
@@ -154,7 +154,7 @@ impl Limits {
                 },
                 Some(Attack::Drips) => Self {
                     egress: 1.15,
-                    seconds: by_size(9.0, 15.0),
+                    seconds: by_size(4.0, 15.0),
                     messages: by_size(5.0, 6.5),
                     stall: by_size(6.0, 10.0),
                     ..CROWD

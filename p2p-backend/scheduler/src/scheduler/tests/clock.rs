@@ -103,3 +103,14 @@ fn sick_home_reads_for_sick_peers() {
     let request = PieceRequest { can_read: false, ..able_reader(ranked(&scheduler, 0).0) };
     assert_eq!(reads(&scheduler.step(at(START), asked(other(1), 1, request))).len(), 1);
 }
+
+#[test]
+fn home_does_not_read_what_it_has_leased() {
+    let mut scheduler = settled(3);
+    let piece = ranked(&scheduler, 0).0;
+    let request = PieceRequest { mask: Mask::ALL.without(Mask::of(piece)), backlog: 0, ..able_reader(piece) };
+    scheduler.step(at(START), asked(other(1), 1, request));
+    assert!(scheduler.directory.is_leased(OBJECT.at(piece + 1), at(START)));
+    let commands = scheduler.step(at(START), want(1, piece..piece + GROUP, Urgency::Demand, None));
+    assert_eq!(reads(&commands).iter().map(|(.., pieces, _)| pieces.len()).sum::<usize>(), 1, "{commands:?}");
+}
