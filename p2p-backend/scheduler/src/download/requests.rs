@@ -77,6 +77,8 @@ pub(crate) struct OutgoingRequest {
     pub(crate) resumes: bool,
     /// The registry is read beside it, because this node is probably the sole reader.
     pub(crate) speculative: bool,
+    /// It only times its peer, whose delay must not lengthen the timeouts.
+    pub(crate) is_ping: bool,
     /// Where a local reader waits for authorization, which the peer may give for a public blob.
     pub(crate) unauthorized: Option<Origin>,
     /// The pieces that are still to come.
@@ -139,6 +141,7 @@ impl OutgoingRequest {
             scope,
             resumes: request.offset > 0,
             speculative: false,
+            is_ping: false,
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
             mask: request.mask,
             begun: Mask::NONE,
@@ -235,8 +238,10 @@ impl OutgoingRequest {
         if let Stage::Requested { .. } = self.stage {
             self.stage = Stage::Waiting;
             cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
-            cx.timing.sample_latency(cx.now.since(self.times.sent));
-            cx.timing.sample_delay(silence, cx.now);
+            if !self.is_ping {
+                cx.timing.sample_latency(cx.now.since(self.times.sent));
+                cx.timing.sample_delay(silence, cx.now);
+            }
         } else {
             cx.timing.sample_delay(silence.saturating_sub(cx.config.keepalive_interval), cx.now);
         }
@@ -246,7 +251,9 @@ impl OutgoingRequest {
     pub(crate) fn connecting(&mut self, cx: &mut Context, peer_heard: Time) {
         let before = std::mem::replace(&mut self.times.heard, cx.now);
         let silence = cx.now.since(before.max(peer_heard));
-        cx.timing.sample_delay(silence, cx.now);
+        if !self.is_ping {
+            cx.timing.sample_delay(silence, cx.now);
+        }
         cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
     }
 

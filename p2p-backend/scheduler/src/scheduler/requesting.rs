@@ -81,7 +81,7 @@ impl Scheduler {
     /// Asks for a piece beyond the end of a blob, which every release answers at once.
     pub(super) fn ping(&mut self, peer: Peer, object: Object) {
         let at = object.at(PING);
-        if self.requests.iter().any(|request| request.scope.peer == peer && request.expects(at.piece)) {
+        if self.requests.iter().any(|request| request.scope.peer == peer && request.is_ping) {
             return;
         }
         let scope = Scope { peer, object, group: at.group(), mode: RequestMode::CachedOnly };
@@ -101,7 +101,8 @@ impl Scheduler {
             have: blob.advertised().cloned().unwrap_or_default(),
             backlog: self.stated_backlog(object),
         };
-        let state = OutgoingRequest::new(&self.cx, scope, &request, false);
+        let mut state = OutgoingRequest::new(&self.cx, scope, &request, false);
+        state.is_ping = true;
         let outgoing = self.requests.insert(&mut self.cx, state);
 
         self.cx.emit(Command::Request { outgoing, to: peer, request });
