@@ -118,18 +118,19 @@ impl Scheduler {
     }
 
     /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.
-    pub(super) fn stated_backlog(&self, object: Object) -> u8 {
+    pub(super) fn stated_backlog(&self, Scope { object, mode, .. }: Scope) -> u8 {
         let least = if self.is_unfit(object) {
             saturate(2 * self.cx.config.backlog)
         } else {
-            self.has_its_share(object).into()
+            (mode == RequestMode::Home && self.has_its_share(object)).into()
         };
         self.uploads.backlog().max(least)
     }
 
     /// Whether this node is fetching first copies of a blob that has other readers, or of which it cannot know that yet.
     fn has_its_share(&self, object: Object) -> bool {
-        let is_new = self.catalog.get(object).have().is_empty();
+        let is_new =
+            self.catalog.get(object).have().is_empty() && self.directory.neighbours(object).iter().next().is_none();
         let has_company = !self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
         let reads = self.reads.iter().any(|read| read.request.object == object);
         let asks = self
