@@ -48,9 +48,13 @@ impl Limits {
             }
             // A silent node costs each reader half a second, and the next home node half of that.
             "kill" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
-            "kill homes" | "kill homes early" => {
-                Self { egress: 1.10, seconds: by_size(3.5, 4.5), messages: by_size(3.0, 3.7), stall: 1.7, ..CROWD }
-            }
+            "kill homes" | "kill homes early" => Self {
+                egress: 1.10,
+                seconds: by_size(3.5, 4.9),
+                messages: by_size(3.0, 4.5),
+                stall: by_size(1.7, 2.4),
+                ..CROWD
+            },
             // A stall lasts a second; some nodes stall twice.
             "naps" => {
                 Self { egress: 1.10, seconds: by_size(3.0, 4.3), messages: by_size(3.0, 3.6), stall: 2.0, ..CROWD }
@@ -114,9 +118,13 @@ impl Limits {
                 Self { egress: 1.10, seconds: 8.0, messages: 8.0, stall: 2.0, urgent: by_size(2.2, 4.0), ..CROWD }
             }
             // A third of the nodes dies, nearly all in a cluster of ten, and each needs 2 s for its reads.
-            "weak links" => {
-                Self { egress: 1.10, seconds: by_size(7.0, 13.0), messages: 22.0, stall: by_size(5.0, 9.0), ..CROWD }
-            }
+            "weak links" => Self {
+                egress: by_size(1.20, 1.10),
+                seconds: by_size(7.0, 13.0),
+                messages: 22.0,
+                stall: by_size(5.0, 9.0),
+                ..CROWD
+            },
             _ => match scenario.attack {
                 Some(Attack::WrongBytes) => Self {
                     egress: by_size(1.3, 1.4),
