@@ -118,7 +118,7 @@ impl Scheduler {
     }
 
     /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.
-    pub(super) fn stated_backlog(&self, Scope { object, mode, .. }: Scope) -> u8 {
+    pub(super) fn stated_backlog(&self, object: Object, mode: RequestMode) -> u8 {
         let least = if self.is_unfit(object) {
             saturate(2 * self.cx.config.backlog)
         } else {
@@ -129,8 +129,9 @@ impl Scheduler {
 
     /// Whether this node is fetching first copies of a blob that has other readers, or of which it cannot know that yet.
     fn has_its_share(&self, object: Object) -> bool {
-        let is_new =
-            self.catalog.get(object).have().is_empty() && self.directory.neighbours(object).iter().next().is_none();
+        let is_new = self.catalog.get(object).have().is_empty()
+            && self.directory.neighbours(object).iter().next().is_none()
+            && !self.sole_reader.is_confirmed(self.catalog.origin(object), self.cx.now);
         let has_company = !self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
         let reads = self.reads.iter().any(|read| read.request.object == object);
         let asks = self

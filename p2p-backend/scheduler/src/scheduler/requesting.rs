@@ -59,7 +59,7 @@ impl Scheduler {
             can_read: self.can_take_lease(at),
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
-            backlog: self.stated_backlog(scope),
+            backlog: self.stated_backlog(object, scope.mode),
         };
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
         state.speculative = speculative;
@@ -99,7 +99,7 @@ impl Scheduler {
             can_read: false,
             unauthorized: false,
             have: blob.advertised().cloned().unwrap_or_default(),
-            backlog: self.stated_backlog(scope),
+            backlog: self.stated_backlog(object, scope.mode),
         };
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, false);
         state.is_ping = true;

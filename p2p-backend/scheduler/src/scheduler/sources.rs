@@ -299,7 +299,8 @@ impl Scheduler {
             && is_new
             && download.urgency() == Urgency::Demand
             && !download.for_peers
-            && self.uploads.backlog() == 0
+            // Otherwise the home node gives no lease, and reads too.
+            && self.stated_backlog(at.object, RequestMode::Home) == 0
             && !self.is_unranged(at.object)
             && self.can_take_lease(at)
             && let Plan::Read(origin, credential, _) = self.plan_read(at, Vec::new())?

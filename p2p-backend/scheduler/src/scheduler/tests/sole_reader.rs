@@ -193,3 +193,25 @@ fn unauthorized_home_lease_implies_no_sole_reader() {
 fn stops(commands: &[Command]) -> bool {
     commands.iter().any(|command| matches!(command, Command::StopRead { .. }))
 }
+
+/// A home node reads for a peer that states a backlog.
+#[test]
+fn reader_that_reads_while_asking_states_no_backlog() {
+    for is_unfit in [false, true] {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1)]));
+        scheduler.step(at(100_000), free());
+        for time in [100_000, 100_500] {
+            scheduler.sole_reader.leased(&ORIGIN.into(), at(time));
+        }
+        if is_unfit {
+            scheduler.cannot_store(at(100_500));
+        }
+        let commands = scheduler.step(at(100_500), want(1, 0..32, Urgency::Demand, None));
+        assert!(asks(&commands).len() > 1, "{commands:?}");
+        for (.., request) in asks(&commands) {
+            let is_read = reads(&commands).iter().any(|(.., pieces, _)| pieces.start / GROUP == request.group);
+            assert_eq!((is_read, request.backlog > 0), (!is_unfit, is_unfit), "{request:?}");
+        }
+    }
+}
