@@ -18,6 +18,7 @@ mod serving;
 mod sources;
 mod unranged;
 mod wanting;
+mod window;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

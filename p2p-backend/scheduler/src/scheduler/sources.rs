@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::context::Timer;
 use crate::directory::WAITING_COST;
 use crate::download::{Accepts, BUSY_RETRY, Backoff, Download, Mandate, Provenance, RETRY, Source};
-use crate::grid::Object;
+
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
 use crate::protocol::{Origin, RequestMode, Urgency};
@@ -19,10 +19,6 @@ use crate::sole_reader::RECENT;
 use crate::time::Time;
 use crate::view::{Homes, Peer};
 
-/// A node requests no more than it can receive within this time.
-const WINDOW_TIME: Duration = Duration::from_millis(150);
-/// With fewer requests the link is idle whenever a source is busy. Prefetch has half, which leaves room for demand.
-const MIN_WINDOW: usize = 4;
 /// Peers that a home node asks for a replica.
 const REPLICA_CANDIDATES: usize = 4;
 /// The same for a node that reads in place of the home node, to which no holder has reported.
@@ -59,43 +55,11 @@ enum HomeLookup {
 }
 
 impl Scheduler {
-    /// Gives sources to the downloads of a blob, as far as the windows allow.
-    pub(super) fn schedule(&mut self, object: Object) {
-        let now = self.cx.now;
-        let (mut is_full, mut is_starved) = (None, false);
-        for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
-            let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
-            let (urgency, hedges) = (download.urgency(), download.wants_hedge());
-            let is_owed = download.is_owed();
-            // The reader waits for this piece, while those that it needs later fill the window.
-            let skips_window = hedges || is_owed || self.downloads.is_next(at);
-            if is_full != Some(urgency) && !skips_window && self.has_peers() {
-                let least = if urgency == Urgency::Demand { MIN_WINDOW } else { MIN_WINDOW / 2 };
-                let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
-                let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window) + credit;
-                is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
-            }
-            let waits = !skips_window && is_full == Some(urgency);
-            let has_room = || self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) || self.overtakes(at);
-            if !(waits || is_owed || is_starved || has_room()) {
-                is_starved = true;
-                self.downloads.starve(object, urgency);
-            }
-            // Pieces that peers wait for pass those that wait for the node's window.
-            if waits || (is_starved && !is_owed) {
-                let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
-                self.downloads.update(at, |download| download.wait_for_window(long, now));
-            } else if let Some(plan) = self.plan(at) {
-                self.execute(plan, at, hedges);
-            }
+    /// Gives a download a source, or lets it wait or fail.
+    pub(super) fn find_source(&mut self, at: Place, hedges: bool) {
+        if let Some(plan) = self.plan(at) {
+            self.execute(plan, at, hedges);
         }
-    }
-
-    /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
-    fn overtakes(&self, at: Place) -> bool {
-        self.downloads.is_next(at)
-            && self.has_peers()
-            && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
 
     fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
@@ -372,7 +336,7 @@ impl Scheduler {
             && download.attempts.backoff(peer).is_none_or(|backoff| backoff.until() <= self.cx.now)
     }
 
-    fn may_request(&self, download: &Download, peer: &Peer) -> bool {
+    pub(super) fn may_request(&self, download: &Download, peer: &Peer) -> bool {
         self.usable(peer) && self.is_untried(download, peer)
     }
 
