@@ -130,7 +130,8 @@ fn slow_links_of_32_bound_egress() {
 
 #[test]
 fn one_sick_node_slows_no_other() {
-    for seed in 0..seeds(40, 100) {
+    // The last two need the rules on short pauses and on the pace.
+    for seed in (0..seeds(40, 100)).chain([90, 110]) {
         let case = Case::draw(seed);
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
         assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");

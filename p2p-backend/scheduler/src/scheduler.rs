@@ -378,6 +378,7 @@ impl Scheduler {
     fn sample_throughput(&mut self, more: Option<u32>) {
         if let Some(took) = self.cx.timing.received(more, self.cx.now) {
             self.peers.health.sample_piece_time(took);
+            self.sample_pace(took);
         }
     }
 

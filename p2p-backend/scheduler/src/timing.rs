@@ -77,10 +77,14 @@ impl Timing {
         let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(MAX_DELAY);
         self.sample = (self.sample.0 + u64::from(more?), self.sample.1 + gap);
         let took = self.sampled(PIECE)?;
-        self.pace.add(took, None);
+
         (self.piece_time, self.sample) =
             (Some(self.piece_time.map_or(took, |old| (old * 3 + took) / 4)), <_>::default());
         Some(took)
+    }
+
+    pub(crate) fn sample_pace(&mut self, took: Duration) {
+        self.pace.add(took, None);
     }
 
     pub(crate) fn sample_round_trip(&mut self, peer: Peer, took: Duration) {

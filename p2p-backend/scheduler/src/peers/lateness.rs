@@ -18,7 +18,10 @@ const MEMORY: Duration = Duration::from_secs(300);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
 const DECAY: u32 = 4;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// Two pauses within this time are a stutter.
+/// Two long pauses are a stutter, and so are three short ones.
+const LONG_PAUSE: u32 = 3;
+const SHORT_PAUSE: u32 = 2;
+/// The longest time between them.
 const STUTTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +35,9 @@ struct Backoff {
 struct Pause {
     began: Time,
     noticed: Time,
+    weight: u32,
+    /// The weight of the pauses before it.
+    earlier: u32,
 }
 
 #[derive(Debug, Default)]
@@ -75,11 +81,20 @@ impl Lateness {
         self.debts.entry(peer).and_modify(|debt| *debt = debt.saturating_sub(time));
     }
 
-    /// Notes a peer's silence, and forgives it unless another one came shortly before.
-    pub(crate) fn is_first_pause(&mut self, peer: Peer, began: Time, now: Time) -> bool {
+    /// Notes a peer's silence, and returns whether such pauses follow each other. The debt of a long one is forgiven.
+    pub(crate) fn stutters(&mut self, peer: Peer, began: Time, is_long: bool, now: Time) -> bool {
         self.pauses.retain(|_, pause| now.since(pause.noticed) < STUTTER);
-        self.debts.remove(&peer);
-        self.pauses.insert(peer, Pause { began, noticed: now }).is_none_or(|last| last.began == began)
+        if is_long {
+            self.debts.remove(&peer);
+        }
+        let earlier = match self.pauses.get(&peer) {
+            Some(same) if same.began == began => same.earlier,
+            Some(last) => last.earlier.saturating_add(last.weight),
+            None => 0,
+        };
+        let weight = if is_long { LONG_PAUSE } else { SHORT_PAUSE };
+        self.pauses.insert(peer, Pause { began, noticed: now, weight, earlier });
+        earlier.saturating_add(weight) >= 2 * LONG_PAUSE
     }
 
     pub(crate) fn pass_over(&mut self, peer: Peer, now: Time) {

@@ -131,6 +131,14 @@ impl Scheduler {
         self.peers.lateness.credit(source, self.allowance(source, object) * bytes / PIECE as u32);
     }
 
+    /// A peer that alone is late must not slow the pace by which it is judged.
+    pub(super) fn sample_pace(&mut self, took: Duration) {
+        let has_suspect = self.can_compare() && self.peers.lateness.debtors(self.patience() / 4) == 1;
+        if !has_suspect || took < self.cx.timing.pace() {
+            self.cx.timing.sample_pace(took);
+        }
+    }
+
     /// Returns the debt at which a peer is passed over.
     pub(super) fn patience(&self) -> Duration {
         let measured = (self.clock.round_trip + self.clock.lag) * ROUND_TRIPS + self.cx.timing.pace() * QUEUED_PIECES;
@@ -142,9 +150,13 @@ impl Scheduler {
         let patience = self.patience();
         let heard = self.peers.health.last_heard(&peer);
         let asked = self.requests.iter().filter(|request| request.scope.peer == peer).map(OutgoingRequest::sent).min();
-        if now.since(heard.max(asked.unwrap_or(now))) >= (self.cx.config.peer_timeout + patience) / 2 {
+        let silence = now.since(heard.max(asked.unwrap_or(now)));
+        let timeout = self.cx.config.peer_timeout;
+        let measured = patience.saturating_sub(timeout);
+        let is_long = silence >= timeout + measured / 2;
+        if is_long || silence >= timeout + measured / ROUND_TRIPS + self.clock.lag * 2 {
             // One pause is left to the timeout, which the peer can end by making contact.
-            if !self.peers.lateness.is_first_pause(peer, heard, now) {
+            if self.peers.lateness.stutters(peer, heard, is_long, now) {
                 self.pass_over(peer);
             }
             return;
