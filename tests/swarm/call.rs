@@ -19,6 +19,8 @@ pub struct Call {
     pub group: u32,
     /// Pieces that were promised and have not arrived.
     pub promised: Mask,
+    /// Pieces that the serving node has turned down. Its answer may still be on the way.
+    pub dismissed: Mask,
     /// The request, until it has arrived.
     pub request: Option<Box<PieceRequest>>,
     /// The requester has cancelled it.

@@ -51,6 +51,7 @@ impl World<'_> {
             object,
             group,
             promised: Mask::NONE,
+            dismissed: Mask::NONE,
             request: Some(Box::new(if self.scenario.encode { recode(&request) } else { request })),
             left: false,
             closed: false,
@@ -160,6 +161,9 @@ impl World<'_> {
     }
 
     pub(crate) fn send_frame(&mut self, id: u64, frame: Frame) {
+        if let (Frame::Busy { mask, .. }, Some(call)) = (&frame, self.calls.get_mut(&id)) {
+            call.dismissed = call.dismissed.or(*mask);
+        }
         let frame = if self.scenario.encode { recode(&frame) } else { frame };
         self.queue(id, Part::Small(Packet::Frame(Box::new(frame))));
     }

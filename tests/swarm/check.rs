@@ -33,7 +33,10 @@ impl World<'_> {
     /// Returns the serving peer if a call waits for a piece that this peer lacks too.
     fn waits(&self, id: u64, object: u32, piece: u32) -> Option<usize> {
         let call = self.calls.get(&id)?;
-        let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
+        let open = !call.left
+            && !call.closed
+            && call.promised.without(call.dismissed).has(piece)
+            && self.reaches(call.from, call.to);
         // A node may abandon one piece of a request without notifying its peer.
         let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
         let server = &self.nodes[call.to];
