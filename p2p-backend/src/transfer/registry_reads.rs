@@ -185,9 +185,10 @@ impl Transfer {
         let pieces = &self.request.pieces;
         let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
-        let Some((pin, mut body)) = self.open(range, self.request.size).await? else {
+        let Some((pin, mut body)) = self.open(range.clone(), self.request.size).await? else {
             return Ok(ReadEnd::RangesIgnored);
         };
+        let mut may_reconnect = self.context.whole && self.request.upstream == Upstream::Registry;
         for piece in pieces.clone().take_while(|piece| u64::from(*piece) < pin.pieces()) {
             let extent = pin.extent(piece.into());
             let mut hash = blake3::Hasher::new();
@@ -199,7 +200,17 @@ impl Transfer {
             let mut _expected = None;
             while body.at < extent.end {
                 let at = body.at;
-                let bytes = self.next(&mut body, extent.end).await?;
+                let bytes = match self.next(&mut body, extent.end).await {
+                    // The end of this read would break its uploads off, and their receivers would read the same registry.
+                    Err(error @ UpstreamError::Silent { .. })
+                        if may_reconnect && !self.driver.state().uploads.is_empty() =>
+                    {
+                        may_reconnect = false;
+                        (_, body) = self.open(at..range.end, Some(pin.size())).await?.ok_or(error)?;
+                        continue;
+                    }
+                    next => next?,
+                };
 
                 if body.at == extent.end {
                     _expected = Some(self.driver.writes.expect().await);

@@ -1,5 +1,7 @@
 //! `[[mirror]]` as a source in a cluster.
 
+use std::time::Duration;
+
 use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
 
 use crate::node::{Node, ask, cluster, cluster_with};
@@ -65,4 +67,18 @@ fn member_mirror_does_not_deadlock() {
     join(&registry, &mut nodes, &mirror);
     assert!(nodes[1].get(&blob_path("a", &content)).1 == *content);
     assert!(nodes.iter().all(|node| !node.log().contains("sent nothing")));
+}
+
+#[test]
+fn registry_that_pauses_in_every_body_is_read_once() {
+    let content = random_bytes(4 << 20);
+    let registry = MockRegistry::with_blob(&content);
+    registry.set(Mode::Pausing(Duration::from_secs(3)));
+    let nodes = cluster_with(&registry, 3, "[timeouts]\nstall = '2s'\n");
+    std::thread::scope(|scope| {
+        for node in &nodes {
+            scope.spawn(|| assert!(node.get(&blob_path("a", &content)).1 == *content));
+        }
+    });
+    assert!(registry.sent() <= content.len() / 4 * 5, "{} bytes for {}", registry.sent(), content.len());
 }
