@@ -32,6 +32,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
+use nydus_registry::registry::CHALLENGER;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -130,8 +131,8 @@ impl Proxy {
             path if path.contains("/manifests/") => Resource::Manifest,
             _ => Resource::Repository,
         };
-        let (kind, outcome) = if request.method() == Method::CONNECT {
-            ("other", self.tunnels.tunnel(request).await)
+        let (kind, outcome, challenger) = if request.method() == Method::CONNECT {
+            ("other", self.tunnels.tunnel(request).await, None)
         } else {
             let (request, body) = request.into_parts();
             self.respond(&request, body).await
@@ -140,6 +141,7 @@ impl Proxy {
             tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
             failure.answer(head, about)
         });
+        answer.headers_mut().extend(challenger.map(|name| (CHALLENGER, name)));
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
         }
@@ -158,13 +160,23 @@ impl Proxy {
         answer
     }
 
-    async fn respond(self: &Arc<Self>, request: &Parts, body: Body) -> (&'static str, Result<Response, Failure>) {
+    /// Returns the kind of request, its outcome, and the host whose challenge that is.
+    async fn respond(
+        self: &Arc<Self>,
+        request: &Parts,
+        body: Body,
+    ) -> (&'static str, Result<Response, Failure>, Option<HeaderValue>) {
         // In HTTP/2 every request has an authority, and it names this mirror.
         let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
         match self.parser.read(&request.method, &uri, &request.headers) {
-            Err(refused) => ("refused", Err(refused.into())),
-            Ok(parsed) => {
+            Err(refused) => ("refused", Err(refused.into()), None),
+            Ok(mut parsed) => {
+                // Without its token, the caller is challenged anew.
+                if request.headers.get(CHALLENGER).is_some_and(|named| Some(named) != self.challenger(&parsed).as_ref())
+                {
+                    parsed.authorization = None;
+                }
                 let kind = match parsed.target {
                     Target::Ping => "ping",
                     Target::Blob { .. } => "blob",
@@ -188,9 +200,14 @@ impl Proxy {
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
                 outcome.iter().for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
-                (kind, outcome)
+                let is_challenge = outcome.as_ref().is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
+                (kind, outcome, if is_challenge { self.challenger(&parsed) } else { None })
             }
         }
+    }
+
+    fn challenger(&self, parsed: &ParsedRequest) -> Option<HeaderValue> {
+        self.upstreams.challenger_name(parsed.registry.as_deref()?, parsed.target.repo().unwrap_or_default())
     }
 
     /// Tracks authentication challenges and the requests that return with a token.

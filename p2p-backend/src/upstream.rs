@@ -219,14 +219,21 @@ impl Upstreams {
     /// Returns the client of the host whose challenge a caller of `call` has to answer; none if a host serves it without.
     pub(crate) async fn challenger(&self, call: &Call<'_>) -> Result<Option<Client>, UpstreamError> {
         let link = &*self.links.get(Upstream::Registry, call.registry)?;
-        if link.hosts.len() > 1 {
+        if link.hosts.len() > 1 || hosts::of_callers(link, &self.challengers, call).is_none() {
             match self.registry(Upstream::Registry, link).open(call).await {
                 Ok(_) => return Ok(None),
                 Err(UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Some(hosts::of_callers(link, &self.challengers, call).client.clone()))
+        Ok(Some(hosts::of_callers(link, &self.challengers, call).unwrap_or(link).client.clone()))
+    }
+
+    /// Names the host that now gets the tokens of a repository's callers, if one is chosen.
+    pub(crate) fn challenger_name(&self, registry: &str, repo: &str) -> Option<HeaderValue> {
+        let call = &Call { registry, repo, ..Call::default() };
+        let link = self.links.get(Upstream::Registry, call.registry).ok()?;
+        hosts::of_callers(&link, &self.challengers, call)?.client.host().parse().ok()
     }
 
     fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {

@@ -51,7 +51,7 @@ pub(crate) use login::is_denial;
 pub use redirect::is_redirect;
 use token::Identity;
 #[doc(hidden)]
-pub use token::MARK;
+pub use token::{CHALLENGER, MARK};
 
 /// Capacity of a client's caches of challenges and redirect targets; a full cache is cleared.
 const MAX_CACHED: usize = 4096;

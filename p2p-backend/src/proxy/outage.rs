@@ -43,6 +43,8 @@ struct Repositories(HashMap<String, Repository>);
 #[derive(Debug)]
 struct Repository {
     challenges: Vec<HeaderValue>,
+    /// The host that they are from.
+    challenger: Option<HeaderValue>,
     challenged: Instant,
     /// None until a tag was resolved with a token.
     probes: Option<Probes>,
@@ -57,9 +59,12 @@ struct Probes {
 }
 
 impl Repositories {
-    fn note(&mut self, origin: String, challenges: &[HeaderValue]) {
+    fn note(&mut self, origin: String, challenges: &[HeaderValue], challenger: Option<HeaderValue>) {
         let probes = self.0.remove(&origin).and_then(|known| known.probes);
-        self.0.insert(origin, Repository { challenges: challenges.to_vec(), challenged: Instant::now(), probes });
+        self.0.insert(
+            origin,
+            Repository { challenges: challenges.to_vec(), challenger, challenged: Instant::now(), probes },
+        );
         if self.0.len() > MAX_REPOSITORIES
             && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.challenged).map(|(key, _)| key.clone())
         {
@@ -111,16 +116,17 @@ impl Outages {
         };
         let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else { return failure };
         let origin = format!("{registry}/{repo}");
+        let challenger = self.upstreams.challenger_name(registry, repo);
         let mut repositories = lock(&self.repositories);
         match &**error {
             UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, challenges, .. } if !challenges.is_empty() => {
-                repositories.note(origin, challenges);
+                repositories.note(origin, challenges, challenger);
             }
             UpstreamError::Busy { .. }
             | UpstreamError::Broken { .. }
             | UpstreamError::Unreachable { .. }
             | UpstreamError::Silent { .. } => {
-                if let Some(known) = repositories.0.get(&origin) {
+                if let Some(known) = repositories.0.get(&origin).filter(|known| known.challenger == challenger) {
                     let by = registry.clone();
                     let status = StatusCode::UNAUTHORIZED;
                     let challenges = known.challenges.clone();

@@ -1,13 +1,14 @@
 //! Knows for which host a caller's token is.
 //!
 //! A token does not say so, and a caller gets new ones from the realm of a challenge that may be days old. So the challenges of only one
-//! host are relayed for each repository. That choice is saved, and lasts until the registry has other hosts.
+//! host are relayed for each repository. That choice is saved, and lasts until the registry has other hosts. From then on even a sole host
+//! gets no token before it has challenged a caller. Our own clients also say whose challenge they answer, which the proxy checks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use http::HeaderValue;
 use nydus_host::sync::lock;
@@ -19,6 +20,8 @@ use super::Call;
 const FILE: &str = "challengers.json";
 /// No choice may be forgotten, so further repositories have the last host.
 const MAX_REPOSITORIES: usize = 16_384;
+/// Callers can name any number of them, if `*` is listed.
+const MAX_REGISTRIES: usize = 1024;
 /// Beyond this many tokens, all are forgotten.
 const MAX_TOKENS: usize = 16_384;
 /// The repository of `/v2/`. Docker answers its challenge with tokens for any repository.
@@ -28,18 +31,18 @@ const PING: &str = "";
 #[derive(Debug)]
 pub(super) struct Challengers {
     path: PathBuf,
-    registries: Mutex<BTreeMap<String, Choices>>,
+    registries: RwLock<BTreeMap<String, Choices>>,
     /// Held while the file is written.
     saving: Mutex<()>,
     /// The server that each token was for when it was first seen, if that was known. By a hash of registry and token.
-    tokens: Mutex<HashMap<u64, Option<String>>>,
+    tokens: RwLock<HashMap<u64, Option<String>>>,
     hasher: RandomState,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Choices {
     hosts: Vec<String>,
-    /// An index into `hosts`.
+    /// An index into `hosts`. Empty for a sole host that has had no predecessor.
     repositories: BTreeMap<String, usize>,
 }
 
@@ -55,24 +58,27 @@ impl Challengers {
         }
         Arc::new(Self {
             path,
-            registries: Mutex::new(saved.unwrap_or_default()),
+            registries: RwLock::new(saved.unwrap_or_default()),
             saving: Mutex::default(),
-            tokens: Mutex::default(),
+            tokens: RwLock::default(),
             hasher: RandomState::new(),
         })
     }
 
     /// Returns which of `hosts` challenges the callers of a repository; none if that is still open.
     pub(super) fn of(&self, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
-        chosen(&lock(&self.registries), call, hosts)
+        chosen(&read(&self.registries), call, hosts)
     }
 
     /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen yet.
     pub(super) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
         {
-            let mut registries = lock(&self.registries);
-            if let Some(chosen) = chosen(&registries, call, hosts) {
-                return chosen == index;
+            let mut registries = write(&self.registries);
+            let is_new = !registries.contains_key(call.registry) && registries.len() < MAX_REGISTRIES;
+            let chosen = chosen(&registries, call, hosts);
+            // A sole host needs no choice, and is saved so that its successor is noticed.
+            if chosen.is_some() && !(is_new && hosts.len() == 1) {
+                return chosen == Some(index);
             }
             let choices = registries.entry(call.registry.to_owned()).or_default();
             if choices.hosts != hosts {
@@ -81,7 +87,9 @@ impl Challengers {
             if call.repo == PING && choices.repositories.values().any(|other| *other != index) {
                 return false;
             }
-            choices.repositories.insert(call.repo.to_owned(), index);
+            if chosen.is_none() {
+                choices.repositories.insert(call.repo.to_owned(), index);
+            }
         }
         let own = self.clone();
         if let Err(error) =
@@ -96,22 +104,26 @@ impl Challengers {
     pub(super) fn authorization<'c>(&self, call: &Call<'c>, server: Option<&str>) -> Option<&'c HeaderValue> {
         let given = call.authorization?;
         // A caller answers every challenge with the same password.
-        if !given.as_bytes().starts_with(b"Basic ") {
-            let mut tokens = lock(&self.tokens);
-            if tokens.len() >= MAX_TOKENS {
-                tokens.clear();
-            }
-            let key = self.hasher.hash_one((call.registry, given.as_bytes()));
-            if tokens.entry(key).or_insert_with(|| server.map(str::to_owned)).as_deref() != server {
-                return None;
-            }
+        let is_password = given.as_bytes().starts_with(b"Basic ");
+        let fits = is_password || self.bind(self.hasher.hash_one((call.registry, given.as_bytes())), server);
+        server.and(fits.then_some(given))
+    }
+
+    /// Returns whether a token is for `server`, as one is that has not been seen before.
+    fn bind(&self, token: u64, server: Option<&str>) -> bool {
+        if let Some(bound) = read(&self.tokens).get(&token) {
+            return bound.as_deref() == server;
         }
-        server.and(Some(given))
+        let mut tokens = write(&self.tokens);
+        if tokens.len() >= MAX_TOKENS {
+            tokens.clear();
+        }
+        tokens.entry(token).or_insert_with(|| server.map(str::to_owned)).as_deref() == server
     }
 
     fn save(&self) -> io::Result<()> {
         let _saving = lock(&self.saving);
-        let content = serde_json::to_vec(&*lock(&self.registries))?;
+        let content = serde_json::to_vec(&*read(&self.registries))?;
         let new = self.path.with_extension("new");
         private::write(&new, content)?;
         std::fs::rename(new, &self.path)
@@ -120,8 +132,20 @@ impl Challengers {
 
 fn chosen(registries: &BTreeMap<String, Choices>, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
     let last = hosts.len().checked_sub(1)?;
-    let choices = registries.get(call.registry).filter(|choices| choices.hosts == hosts);
+    let known = registries.get(call.registry);
+    if last == 0 && known.is_none_or(|choices| choices.hosts == hosts && choices.repositories.is_empty()) {
+        return Some(0);
+    }
+    let choices = known.filter(|choices| choices.hosts == hosts);
     let saved = choices.and_then(|choices| choices.repositories.get(call.repo).or(choices.repositories.get(PING)));
     let is_full = || registries.values().map(|choices| choices.repositories.len()).sum::<usize>() >= MAX_REPOSITORIES;
-    saved.copied().or_else(|| (last == 0 || (call.repo != PING && is_full())).then_some(last))
+    saved.copied().or_else(|| (call.repo != PING && is_full()).then_some(last))
+}
+
+fn read<T>(shared: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    shared.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write<T>(shared: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    shared.write().unwrap_or_else(PoisonError::into_inner)
 }

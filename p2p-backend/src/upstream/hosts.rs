@@ -124,29 +124,39 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
     call: &Call<'c>,
     ask: impl Fn(&'l Link, Call<'c>) -> F,
 ) -> Result<T, RegistryError> {
+    let (candidates, roots) = candidates(link);
+    let chosen = challengers.of(call, &roots);
+    let server = chosen.and_then(|index| candidates.get(index)).map(|host| host.client.host());
+    // Without its token, a caller is challenged anew.
+    let call = &Call { authorization: challengers.authorization(call, server), ..call.clone() };
     if link.hosts.is_empty() {
-        let authorization = challengers.authorization(call, Some(link.client.host()));
-        return ask(link, Call { authorization, ..call.clone() }).await;
+        let error = match ask(link, call.clone()).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        if is_challenge(&error) && !call.as_mirror {
+            challengers.choose(call, &roots, 0).await;
+        }
+        return Err(error);
     }
     let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
     hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
-    let (candidates, roots) = candidates(link);
-    let chosen = challengers.of(call, &roots);
-    let server = chosen.and_then(|index| candidates.get(index)).map(|host| host.link.client.host());
-    // Without its token, a caller is challenged anew.
-    let call = &Call { authorization: challengers.authorization(call, server), ..call.clone() };
 
     let mut errors = Vec::new();
     for host in hosts {
-        let index = candidates.iter().position(|candidate| std::ptr::eq(*candidate, host));
+        let index = candidates.iter().position(|candidate| std::ptr::eq(*candidate, &raw const host.link));
         let is_callers = index.is_some_and(|index| index == chosen.unwrap_or(candidates.len() - 1));
-        if !is_callers {
+        if !is_callers || call.as_mirror {
             let anonymous = Call { authorization: None, as_mirror: true, ..call.clone() };
             let error = match host.timed(Box::pin(ask(&host.link, anonymous))).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
             let wants_login = is_challenge(&error) || (is_denial(&error) && host.link.client.was_challenged());
+            // containerd logs in here and goes no further, so neither does the question whether content is public.
+            if call.as_mirror && wants_login && index.is_some() {
+                return Err(error);
+            }
             let may_be_chosen = chosen.is_none() && index.is_some();
             if !(wants_login && may_be_chosen) {
                 tracing::debug!(host = host.link.name, %error, "asking the next host");
@@ -162,7 +172,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
             if !challengers.choose(call, &roots, index).await {
                 continue;
             }
-            if call.authorization.is_none() && !call.as_mirror {
+            if call.authorization.is_none() {
                 return Err(error);
             }
         }
@@ -177,16 +187,20 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
     }))
 }
 
-/// Returns the host that gets the `Authorization` of a repository's callers.
-pub(super) fn of_callers<'l>(link: &'l Link, challengers: &Challengers, call: &Call<'_>) -> &'l Link {
+/// Returns the host that gets the `Authorization` of a repository's callers, if one is chosen.
+pub(super) fn of_callers<'l>(link: &'l Link, challengers: &Challengers, call: &Call<'_>) -> Option<&'l Link> {
     let (candidates, roots) = candidates(link);
-    challengers.of(call, &roots).and_then(|index| candidates.get(index).copied()).map_or(link, |host| &host.link)
+    candidates.get(challengers.of(call, &roots)?).copied()
 }
 
-/// Returns the hosts that may see a caller's credential, and their URLs.
-fn candidates(link: &Link) -> (Vec<&HostLink>, Vec<String>) {
+/// Returns the hosts that may see a caller's credential, and their addresses.
+fn candidates(link: &Link) -> (Vec<&Link>, Vec<String>) {
+    let own = || link.client.host().to_owned();
+    if link.hosts.is_empty() {
+        return (vec![link], vec![own()]);
+    }
     let hosts = link.hosts.iter().filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
-    hosts.map(|host| (host, host.host.root.clone().unwrap_or_default())).unzip()
+    hosts.map(|host| (&host.link, host.host.root.clone().unwrap_or_else(own))).unzip()
 }
 
 fn is_challenge(error: &RegistryError) -> bool {

@@ -16,7 +16,7 @@ use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
 use super::login::{Login, is_denial};
-use super::token::{MARK, TokenKey};
+use super::token::{CHALLENGER, MARK, TokenKey};
 use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, secret};
 use crate::http::{authority, is_loopback, loggable};
 
@@ -100,7 +100,8 @@ impl<'c> Call<'c> {
 #[derive(Debug, Clone)]
 pub(super) enum AuthScheme {
     Basic,
-    Token(TokenKey),
+    /// With the [`CHALLENGER`] that a mirror has named.
+    Token(TokenKey, Option<HeaderValue>),
 }
 
 /// An `Authorization` value and its origin, which a 401 invalidates.
@@ -108,7 +109,7 @@ pub(super) enum Authorization {
     None,
     Given(Option<HeaderValue>),
     Basic(HeaderValue),
-    Token(HeaderValue, TokenKey, String),
+    Token(HeaderValue, Box<TokenKey>, String, Option<HeaderValue>),
     Static(HeaderValue),
 }
 
@@ -164,7 +165,11 @@ impl Client {
                 }
                 proof => proof?,
             };
-            let response = self.send(self.request(call, proof.header()), call.patience).await?;
+            let mut request = self.request(call, proof.header());
+            if let Authorization::Token(.., Some(challenger)) = &proof {
+                request.headers_mut().insert(CHALLENGER, challenger.clone());
+            }
+            let response = self.send(request, call.patience).await?;
             self.log_warnings(&response);
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
@@ -172,13 +177,12 @@ impl Client {
             if call.is_tentative && proof.header().is_some() {
                 return Err(self.refusal(&call.method, response).await);
             }
-            let offered = challenges(response.headers());
             let key = (call.repository.to_owned(), call.access.clone());
             // Invalidates the rejected token, even if no attempt follows.
             match &proof {
                 Authorization::None | Authorization::Given(_) | Authorization::Basic(_) => {}
                 Authorization::Static(value) => login.identity().refuse_static(value),
-                Authorization::Token(_, key, text) => login.identity().refuse(key, text),
+                Authorization::Token(_, key, text, _) => login.identity().refuse(key, text),
             }
             // Repeating a rejected password could lock the account.
             let is_final = last || matches!(proof, Authorization::Given(_) | Authorization::Basic(_));
@@ -188,7 +192,7 @@ impl Client {
                 }
                 return Err(self.refusal(&call.method, response).await);
             }
-            match choose(login, &offered, call) {
+            match choose(login, response.headers(), call) {
                 Some(wanted) => {
                     let mut all = lock(login.schemes());
                     if all.len() >= MAX_CACHED {
@@ -286,7 +290,7 @@ impl Client {
         match wanted {
             None => Ok(Authorization::None),
             Some(AuthScheme::Basic) => Ok(login.identity().basic().map_or(Authorization::None, Authorization::Basic)),
-            Some(AuthScheme::Token(key)) => {
+            Some(AuthScheme::Token(key, named)) => {
                 // Only if both hosts are on loopback may the token service be there.
                 let challenger = self.0.base.get().filter(|base| !is_loopback(base)).unwrap_or(&call.url);
                 // Boxed: this rare future would enlarge every request.
@@ -298,7 +302,7 @@ impl Client {
                     }
                 })?;
                 let value = secret(&format!("Bearer {text}"))?;
-                Ok(Authorization::Token(value, key, text))
+                Ok(Authorization::Token(value, Box::new(key), text, named))
             }
         }
     }
@@ -337,7 +341,8 @@ impl Client {
 }
 
 /// Selects a supported challenge; Bearer first, because it shows the password to fewer hosts.
-fn choose(login: &Login<'_>, offered: &[Challenge], call: &Call<'_>) -> Option<AuthScheme> {
+fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<AuthScheme> {
+    let offered = challenges(headers);
     // A gateway may lead to a repository of another name.
     let repository = repository_in(&call.url).filter(|_| !login.is_own()).unwrap_or(call.repository);
     let bearer = offered.iter().find_map(|challenge| match challenge {
@@ -354,12 +359,8 @@ fn choose(login: &Login<'_>, offered: &[Challenge], call: &Call<'_>) -> Option<A
             }
             scopes.sort_unstable();
             scopes.dedup();
-            Some(AuthScheme::Token(TokenKey {
-                realm,
-                service: service.clone(),
-                scopes,
-                from_tls: call.url.scheme() == "https",
-            }))
+            let key = TokenKey { realm, service: service.clone(), scopes, from_tls: call.url.scheme() == "https" };
+            Some(AuthScheme::Token(key, headers.get(CHALLENGER).cloned()))
         }
         Challenge::Basic => None,
     });

@@ -39,6 +39,9 @@ const MARGIN: Duration = Duration::from_secs(20);
 /// allowed this credential to read.
 #[doc(hidden)]
 pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
+/// A mirror names the host whose challenge it relays, and its caller repeats that with each token. The host may have changed by then.
+#[doc(hidden)]
+pub const CHALLENGER: HeaderName = HeaderName::from_static("x-shoal-challenger");
 /// Tokens are a few kilobytes; some with many groups are larger.
 const MAX_RESPONSE: usize = 1 << 20;
 

@@ -165,3 +165,61 @@ async fn token_that_answers_no_challenge_reaches_no_host() {
     assert_eq!(send(node.get(&path).bearer_auth("new")).await.2, b"private");
     assert!(!has_seen(&site, "stray") && !has_seen(&last, "stray"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn successor_of_a_sole_host_gets_no_unseen_token_before_its_challenge() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = [(); 2].map(|()| MockRegistry::start());
+    let path = protect(&old, "for-old");
+    protect(&new, "for-new");
+    let node = start(dir.path(), &format!("url = '{}'", old.url())).await;
+    assert_eq!(send(node.get(&path)).await.0, 401);
+    node.stop().await;
+
+    let node = start(dir.path(), "").await;
+    hand_over(dir.path(), &[host(&new)]).await;
+    for _ in 0..2 {
+        assert_eq!(send(node.get(&path).bearer_auth("for-old")).await.1["www-authenticate"], new.challenge("a"));
+    }
+    assert_eq!(send(node.get(&path).bearer_auth("for-new")).await.2, b"private");
+    assert!(!has_seen(&new, "for-old"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn own_client_logs_in_anew_although_the_mirror_has_forgotten_all() {
+    use nydus_registry::registry::{Access, Call, Client, ClientOptions, Scheme};
+
+    let [old, new] = ["for-old", "for-new"].map(|token| {
+        let host = MockRegistry::start();
+        host.only("a", &format!("Bearer {token}"));
+        host.issue_token(token, None);
+        host
+    });
+    let address = format!("127.0.0.1:{}", nydus_test_support::process::free_port().unwrap());
+    let client = Client::new(&address, ClientOptions { scheme: Scheme::Http, ..ClientOptions::default() }).unwrap();
+    for site in [&old, &new] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path(), &[], &format!("[[registry]]\nname = {NAME:?}"));
+        config.listen = address.parse().unwrap();
+        let node = Node::with(config, NAME.into()).await;
+        hand_over(dir.path(), &[host(site)]).await;
+        let url = client.url(&format!("{}?ns={NAME}", &site.blob("a", b"private")[1..])).await.unwrap();
+        let answer = client.call(&Call::new(Method::GET, url, "a", Access::Pull)).await.unwrap();
+        assert_eq!(answer.bytes().await.unwrap(), "private");
+        node.stop().await;
+    }
+    assert!(has_seen(&old, "for-old") && !has_seen(&new, "for-old"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_of_a_new_host_repeats_no_challenge_of_the_old_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = [(); 2].map(|()| MockRegistry::start());
+    protect(&old, "for-old");
+    new.set(Mode::Down);
+    let node = start(dir.path(), "").await;
+    for (site, is_challenged) in [(&old, true), (&new, false)] {
+        hand_over(dir.path(), &[host(site)]).await;
+        assert_eq!(send(node.get("/v2/a/manifests/1")).await.1.contains_key("www-authenticate"), is_challenged);
+    }
+}
