@@ -1,7 +1,7 @@
 //! Fails the pull of a Nydus image that nydusd could not read.
 //!
-//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap takes the results that are there. Only a pull
-//! from a repository that has not been read yet waits, and only until one blob is found.
+//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap waits a little until one blob is found, and
+//! takes the results that are there.
 
 mod history;
 
@@ -30,10 +30,15 @@ use crate::status::SnapshotError;
 use history::{History, Wait};
 
 /// On a data layer that holds only the chunk table of an original layer: the digest of that.
-const ORIGINAL_LAYER: &str = "containerd.io/snapshot/nydus-ref";
+pub(super) const ORIGINAL_LAYER: &str = "containerd.io/snapshot/nydus-ref";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after its start a probe is waited for, unless a host has failed. A dead route shows that sooner.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
+/// For a repository that has been read, that wait is so many times what the pull has taken since: containerd has needed one request,
+/// and a probe also needs a connection, a challenge and a token.
+const PULL_FACTOR: u32 = 4;
+/// And at least this, because containerd may have had the bootstrap.
+const MIN_WAIT: Duration = Duration::from_millis(500);
 /// containerd locks its database during a commit. This covers one connection that times out.
 const COMMIT_WAIT: Duration = Duration::from_secs(4);
 /// A pull without a further layer for this long was given up, and its results are outdated.
@@ -124,7 +129,11 @@ impl Probe {
     async fn settle(&self, limit: Duration) {
         let mut findings = self.findings.subscribe();
         let is_news = |findings: &Findings| findings.is_settled() || findings.is_suspect;
-        let is_in_time = timeout_at((self.began + BRIEF_WAIT).into(), findings.wait_for(is_news)).await.is_ok();
+        let brief = match self.wait {
+            Wait::BrieflyAtCommit => (self.began.elapsed() * PULL_FACTOR).clamp(MIN_WAIT, BRIEF_WAIT),
+            Wait::AtCommit | Wait::AtPrepare => BRIEF_WAIT,
+        };
+        let is_in_time = timeout_at((self.began + brief).into(), findings.wait_for(is_news)).await.is_ok();
         if !is_in_time
             || timeout_at((self.began + limit).into(), findings.wait_for(Findings::is_settled)).await.is_err()
         {
@@ -145,13 +154,13 @@ impl Probes {
     /// Ends the probe of a snapshot that is being committed, and returns the failures that refuse the pull.
     pub(super) async fn conclude(&self, key: &str) -> Vec<Unreadable> {
         let Some(probe) = self.take(key) else { return Vec::new() };
-        if probe.wait == Wait::AtCommit {
+        if probe.wait != Wait::AtPrepare {
             probe.settle(COMMIT_WAIT).await;
         }
         let findings = probe.findings.borrow();
         let limit = if probe.wait == Wait::AtCommit { COMMIT_WAIT } else { PROBE_TIMEOUT };
         let refusals = findings.refusals(probe.began.elapsed() >= limit);
-        if !refusals.is_empty() || (probe.wait != Wait::Never && findings.remote > 0) {
+        if !refusals.is_empty() || (probe.wait != Wait::BrieflyAtCommit && findings.remote > 0) {
             lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
         }
         refusals

@@ -97,3 +97,29 @@ async fn fast_pull_waits_to_be_refused_with_the_fix() {
     }
     assert!(behind.requests().iter().all(|request| request.header("authorization").is_empty()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "its probe must end within 500 ms"]
+async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
+    let registry = MockRegistry::with_files("app", &golden.blobs()).expect("read");
+    let backend = json!({"type": "registry", "config": {"scheme": "http"}});
+    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
+    let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
+    assert_eq!(pull(fixture, &golden, &registry.host).await, None);
+
+    let image = format!("{}/app:2", registry.host);
+    let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
+    registry.set(Mode::Stall);
+    let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
+    fixture.commit("slow", &key, labels).await.expect("silence refuses nothing");
+
+    let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
+    let deny_late = async {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        registry.set(Mode::Status(403));
+    };
+    let (outcome, ()) = tokio::join!(fixture.commit("top", &key, labels), deny_late);
+    assert!(outcome.expect_err("nydusd is denied").message().contains("403"));
+}

@@ -1,4 +1,4 @@
-//! What earlier probes have shown, which decides whether a pull waits for its own.
+//! What earlier probes have shown, which decides how a pull waits for its own.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ const MAX_NAMES: usize = 4096;
 /// The call for the bootstrap in which a pull waits for its probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// Its repository has been read.
-    Never,
+    /// Its repository has been read, so a probe that is much slower than the pull is not waited for.
+    BrieflyAtCommit,
     /// The probe runs beside the download, and has mostly ended by then.
     AtCommit,
     /// The wait may be long, and containerd locks its database during a commit.
@@ -39,7 +39,7 @@ impl History {
             self.readable.clear();
         }
         if self.readable.contains(&name_of(image)) {
-            Wait::Never
+            Wait::BrieflyAtCommit
         } else if self.suspect.contains(image.registry()) {
             Wait::AtPrepare
         } else {
@@ -66,11 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unproved_repository_waits_and_only_once_in_a_commit() {
+    fn only_unproved_repository_waits_long_and_only_once_in_a_commit() {
         let [one, two] = ["r.example/one", "r.example/two"].map(|name| name.parse().expect("a reference"));
         let mut history = History::default();
         history.note(&one, true);
-        assert_eq!([history.wait_for(&one), history.wait_for(&two)], [Wait::Never, Wait::AtCommit]);
+        assert_eq!([history.wait_for(&one), history.wait_for(&two)], [Wait::BrieflyAtCommit, Wait::AtCommit]);
         history.note(&one, false);
         assert_eq!([history.wait_for(&one), history.wait_for(&two)], [Wait::AtPrepare; 2]);
     }
