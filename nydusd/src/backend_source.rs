@@ -6,9 +6,10 @@
 //!
 //! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
 //! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
-//!
-//! `backend/candidates`, with or without `repository`, lists backend sections whose credentials are worth trying on a missing blob.
 //! Its `equivalents` are layers that can replace lost blobs.
+//!
+//! `backend/candidates`, with or without `repository`, returns the `sections` whose credentials are worth trying on a missing blob, and
+//! as `patience` the seconds for which better ones may yet come.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use nydus_registry::route::{Alternative, Equivalent};
+use nydus_registry::route::{Alternative, Candidates, Equivalent};
 use nydus_registry::{Config, Credential, CredentialSource, hosts};
 use serde::Deserialize;
 use serde_json::Value;
@@ -31,8 +32,6 @@ pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait earlier.
 const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(100);
-/// Shorter, because the blob is probably missing, and another source may have it.
-const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(25);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -159,12 +158,12 @@ impl ImageClient {
         }
     }
 
-    async fn candidates(self: Arc<Self>, repository: Option<String>) -> Result<Vec<Credential>, String> {
+    async fn candidates(self: Arc<Self>, repository: Option<String>) -> Result<Candidates, String> {
         let query = repository.as_deref().map(|name| ("repository", name));
-        match self.get_with_retry("/candidates", query.as_slice(), CANDIDATES_TIMEOUT).await {
-            Ok(list) => list.as_array().into_iter().flatten().map(credential).collect(),
+        match self.get_with_retry("/candidates", query.as_slice(), CREDENTIAL_TIMEOUT).await {
+            Ok(list) => candidates(&list),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Vec::new()),
+            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Candidates::default()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -205,6 +204,13 @@ pub fn alternatives(
         Ok(Alternative::new(backend, blobs, repository.map(&credentials_of)).with_equivalents(equivalents))
     });
     alternatives.collect()
+}
+
+/// Parses the credentials to try on a missing blob.
+#[doc(hidden)]
+pub fn candidates(list: &Value) -> Result<Candidates, String> {
+    let credentials = list["sections"].as_array().into_iter().flatten().map(credential).collect::<Result<_, _>>()?;
+    Ok(Candidates { credentials, patience: Duration::from_secs(list["patience"].as_u64().unwrap_or_default()) })
 }
 
 /// Extracts the credential from a backend section.

@@ -3,7 +3,7 @@
 //! ```text
 //! root/ metadata.redb                          the snapshot database
 //!       snapshots/<id>/{fs,work}               upper and work directories
-//!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
+//!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store; a data layer's downloaded blobs
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
@@ -87,6 +87,11 @@ impl Layout {
     /// The directory of a snapshot's files.
     pub fn upper(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("fs")
+    }
+
+    /// The whole blobs that a snapshot holds.
+    pub(crate) fn blobs(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("blobs")
     }
 
     /// The overlayfs work directory of a snapshot.

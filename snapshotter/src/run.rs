@@ -194,12 +194,13 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     }
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let v1 = config
+    let v1 = config.image_service.clone().map(|socket| {
+        ImageService::<false>::new(socket, keychain.clone()).with_sizes(&sizes).with_downloads(&snapshots)
+    });
+    let alpha = config
         .image_service
         .clone()
-        .map(|socket| ImageService::<false>::new(socket, keychain.clone()).with_sizes(&sizes));
-    let alpha =
-        config.image_service.clone().map(|socket| ImageService::<true>::new(socket, keychain).with_sizes(&sizes));
+        .map(|socket| ImageService::<true>::new(socket, keychain).with_sizes(&sizes).with_downloads(&snapshots));
     let router = tonic::transport::Server::builder().add_service(service);
     let server = router.add_optional_service(v1).add_optional_service(alpha).serve_with_incoming_shutdown(
         UnixListenerStream::new(listener)

@@ -6,6 +6,7 @@
 mod admission;
 pub mod cache;
 mod directories;
+mod downloads;
 pub mod estargz;
 pub mod filter;
 mod helper;
@@ -36,6 +37,7 @@ use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 use cache::Cache;
+pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
 use filter::{Filters, Subject as FilterSubject};
 use lower::Use;
@@ -70,6 +72,7 @@ struct Inner {
     helper: OnceLock<&'static str>,
     walks: Walks,
     probes: readability::Probes,
+    downloads: downloads::Downloads,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
@@ -102,6 +105,7 @@ impl Snapshots {
             helper: OnceLock::new(),
             walks: Walks::default(),
             probes: readability::Probes::default(),
+            downloads: downloads::Downloads::default(),
             removal_lock: Mutex::default(),
             sync_remove: AtomicBool::new(false),
         };
@@ -160,6 +164,8 @@ impl Snapshots {
                 return Err(self.supply(target, key, parent, labels, skipped).await);
             }
         }
+        let is_downloaded = self.download_unless_renewable(&labels, &ancestors).await?;
+        let probe = probe.filter(|_| !is_downloaded);
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
         }
@@ -347,7 +353,7 @@ impl Snapshots {
         Ok(all)
     }
 
-    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached blob.
+    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached and downloaded blobs.
     ///
     /// # Errors
     /// `NotFound`, or an unreadable directory.
@@ -362,6 +368,7 @@ impl Snapshots {
         };
         if let Some(blob) = labels::data_blob(&record.labels) {
             usage += self.blocking(move |inner| Ok(inner.cache.usage(&blob))).await?;
+            usage += self.blocking(move |inner| downloaded_usage(&inner.layout, &record)).await?;
         }
         Ok(usage)
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::unistd::Pid;
 use nydus_test_support::mirror::{Config, Mirror};
+use nydus_test_support::wait;
 use serde_json::{Value, json};
 
 use crate::node::containerd::{Containerd, Options};
@@ -278,6 +279,30 @@ impl Node {
     /// Connects to the node's CRI service.
     pub async fn cri(&self) -> Result<cri::Cri> {
         cri::Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await
+    }
+
+    /// Restarts the snapshotter with a credential provider that fails without a service account's token.
+    pub fn add_provider_with_token_attributes(&mut self, registry: &str) -> Result<()> {
+        let provider = json!({
+            "name": "false", "matchImages": [registry], "defaultCacheDuration": "0s", "tokenAttributes": {},
+            "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+        });
+        let providers = self.dir.join("providers.json");
+        std::fs::write(&providers, json!({"providers": [provider]}).to_string())?;
+        let section = format!(
+            "\n[remote.auth]\nenable_kubelet_credential_providers = true\ncredential_provider_config = {providers:?}\n\
+         credential_provider_bin_dir = '/bin'\n"
+        );
+        let config = self.dir.join("snapshotter.toml");
+        let before = std::fs::read_to_string(&config)?;
+        let (others, own) = before.split_once("[remote.auth]").unwrap_or((&before, ""));
+        std::fs::write(&config, [others, &section, own].concat())?;
+        self.snapshotter.crash()?;
+        self.restart_snapshotter()?;
+        let prepare =
+            || run(self.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "connected"]));
+        wait::until_ok("containerd's new connection", prepare)?;
+        Ok(())
     }
 
     /// Restarts the snapshotter after a stop or kill.

@@ -43,6 +43,8 @@ pub use alternatives::Alternative;
 use alternatives::Alternatives;
 #[doc(hidden)]
 pub use alternatives::{Equivalent, EquivalentSource};
+#[doc(hidden)]
+pub use hidden::Candidates;
 pub use priority::Priority;
 #[doc(hidden)]
 pub use probe::Readability;

@@ -172,7 +172,7 @@ async fn missing_blob_costs_one_lookup_and_not_the_credential() {
     options.renewal = options.renewal.map(|source| {
         source.with_candidates(move || {
             lists.fetch_add(1, SeqCst);
-            async { Ok(vec![basic(2)]) }
+            async { Ok(nydus_registry::route::Candidates { credentials: vec![basic(2)], ..Default::default() }) }
         })
     });
     let route = route(&origin.host(), json!([]), options);

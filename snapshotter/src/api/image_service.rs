@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use nydus_registry::registry::Reference;
 use prost::Message;
 use tonic::body::BoxBody;
+use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{Body as _, BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
@@ -21,6 +22,7 @@ use tonic::{Code, Status};
 use super::image_sizes::{self, ImageSizes};
 use crate::auth::keychain::Keychain;
 use crate::labels::PullSecret;
+use crate::snapshots::Snapshots;
 
 /// In bytes. A pull request has a few kilobytes.
 const MAX_REQUEST: usize = 1 << 20;
@@ -59,6 +61,7 @@ pub struct ImageService<const ALPHA: bool> {
     containerd: Channel,
     keychain: Keychain,
     sizes: Option<Arc<ImageSizes>>,
+    snapshots: Option<Snapshots>,
 }
 
 impl NamedService for ImageService<false> {
@@ -74,7 +77,12 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
     pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Self { containerd, keychain, sizes: None }
+        Self { containerd, keychain, sizes: None, snapshots: None }
+    }
+
+    /// Repeats a pull that has failed because `snapshots` was still downloading the image.
+    pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
+        Self { snapshots: Some(snapshots.clone()), ..self }
     }
 
     pub(crate) fn with_sizes(self, sizes: &Arc<ImageSizes>) -> Self {
@@ -92,10 +100,10 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self { containerd, keychain, sizes } = self.clone();
+        let Self { containerd, keychain, sizes, snapshots } = self.clone();
         let call = async move {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-            let response = forward(containerd, &keychain, request).await?;
+            let response = forward(containerd, &keychain, snapshots, request).await?;
             match (sizes, method.as_str()) {
                 (Some(sizes), "ListImages" | "StreamImages") => {
                     sizes.refresh().await;
@@ -134,6 +142,7 @@ async fn correct_sizes(response: Response<BoxBody>, sizes: &ImageSizes) -> Resul
 async fn forward(
     mut channel: Channel,
     keychain: &Keychain,
+    snapshots: Option<Snapshots>,
     request: Request<Body>,
 ) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
@@ -144,10 +153,24 @@ async fn forward(
             return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
-    if parts.uri.path().ends_with("/PullImage") {
-        capture_secret(keychain, &bytes);
+    let image = if parts.uri.path().ends_with("/PullImage") { capture_secret(keychain, &bytes) } else { None };
+    let response = send(&mut channel, &parts, bytes.clone()).await?;
+    // Only an error has its status among the headers.
+    if response.headers().contains_key("grpc-status")
+        && let Some((snapshots, image)) = snapshots.zip(image)
+        && snapshots.finish_downloads(&image).await
+    {
+        return send(&mut channel, &parts, bytes).await;
     }
-    let request = Request::from_parts(parts, boxed(Body::from(bytes)));
+    Ok(response)
+}
+
+async fn send(channel: &mut Channel, parts: &Parts, message: Vec<u8>) -> Result<Response<BoxBody>, Status> {
+    let mut request = Request::new(boxed(Body::from(message)));
+    *request.method_mut() = parts.method.clone();
+    *request.uri_mut() = parts.uri.clone();
+    *request.version_mut() = parts.version;
+    *request.headers_mut() = parts.headers.clone();
     let failed = |error: tonic::transport::Error| {
         let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
         let key = "remote.auth.image_service_address";
@@ -161,14 +184,17 @@ fn boxed(body: Body) -> BoxBody {
     body.map_err(|error| Status::from_error(Box::new(error))).boxed_unsync()
 }
 
-/// Stores the credential of a pull in the keychain.
-fn capture_secret(keychain: &Keychain, frame: &[u8]) {
+/// Stores the credential of a pull in the keychain, and returns its image.
+fn capture_secret(keychain: &Keychain, frame: &[u8]) -> Option<Reference> {
     // A gRPC message has a five-byte prefix: the compression flag and the length.
-    let Some(([0, ..], message)) = frame.split_at_checked(5) else { return };
-    let Ok(PullImage { image: Some(image), auth: Some(auth) }) = PullImage::decode(message) else { return };
-    let (Ok(reference), Some(secret)) = (image.image.parse::<Reference>(), secret(auth)) else { return };
-    tracing::debug!(image = %reference, "pull secret received from kubelet");
-    keychain.keep(&reference, secret);
+    let Some(([0, ..], message)) = frame.split_at_checked(5) else { return None };
+    let PullImage { image, auth } = PullImage::decode(message).ok()?;
+    let reference = image?.image.parse().ok()?;
+    if let Some(secret) = auth.and_then(secret) {
+        tracing::debug!(image = %reference, "pull secret received from kubelet");
+        keychain.keep(&reference, secret);
+    }
+    Some(reference)
 }
 
 fn secret(auth: Auth) -> Option<PullSecret> {

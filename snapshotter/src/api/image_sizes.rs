@@ -13,7 +13,7 @@ use prost::encoding::{self, DecodeContext, WireType};
 use super::system_api::Sources;
 use crate::labels;
 use crate::repositories::chain_id;
-use crate::snapshots::Snapshots;
+use crate::snapshots::{Snapshots, downloaded_usage};
 use crate::status::SnapshotError;
 
 /// After this a list gets the previous sizes. The measurement goes on.
@@ -85,6 +85,8 @@ impl ImageSizes {
 enum Part {
     Snapshot(String),
     Blob(String),
+    /// The whole blobs in the snapshot of a data layer.
+    Downloaded(u64),
 }
 
 type Parts = (HashMap<String, BTreeSet<Part>>, HashMap<Part, u64>);
@@ -98,7 +100,11 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
         let (mut parts, mut blobs) = (BTreeSet::new(), Vec::new());
         for (key, record) in chains.iter().filter_map(|chain| by_chain.get(chain.as_str())).flatten() {
             match (labels::data_blob(&record.labels), sources.meta.instance(record.id)?) {
-                (Some(blob), _) => blobs.push(blob),
+                (Some(blob), _) => {
+                    blobs.push(blob);
+                    parts.insert(Part::Downloaded(record.id));
+                    sizes.insert(Part::Downloaded(record.id), downloaded_usage(&sources.layout, record)?.size);
+                }
                 // It was loaded from an archive, so containerd has all that the manifest lists.
                 (None, Some(instance)) if instance.image.is_none() => continue 'images,
                 (None, instance) => {

@@ -62,7 +62,7 @@ impl Keychain {
     }
 
     /// Like [`Self::fresh`], but waits for all of them.
-    pub(super) fn all_fresh(&self, image: &Reference, timeout: Duration) -> Vec<ResolvedCredential> {
+    pub(super) fn all_fresh(&self, image: &Reference, timeout: Duration) -> (Vec<ResolvedCredential>, Outlook) {
         self.lookups.all(&self.lookups_for(image), timeout)
     }
 

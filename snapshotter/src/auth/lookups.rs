@@ -59,6 +59,14 @@ enum Run {
     Ended { began: Instant, ended: Instant, answer: Answer },
 }
 
+/// Whether a lookup that began before the question runs again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    Always,
+    /// The caller has yet to try its answer, which another run would hold back.
+    UnlessSlow,
+}
+
 impl Lookups {
     /// Returns the first answer that is not `rejected`. Blocks until all have answered anew, but at most for `timeout`.
     pub(super) fn first(
@@ -67,24 +75,25 @@ impl Lookups {
         rejected: &[ResolvedCredential],
         timeout: Duration,
     ) -> Result<ResolvedCredential, Outlook> {
-        self.find(lookups, timeout, |found| !rejected.contains(found))
+        self.find(lookups, timeout, Repeat::Always, |found| !rejected.contains(found))
     }
 
     /// Returns all answers that come within `timeout`, the latest first. Blocks.
-    pub(super) fn all(self: &Arc<Self>, lookups: &[Lookup], timeout: Duration) -> Vec<ResolvedCredential> {
+    pub(super) fn all(self: &Arc<Self>, lookups: &[Lookup], timeout: Duration) -> (Vec<ResolvedCredential>, Outlook) {
         let mut all = Vec::new();
-        let _nothing = self.find(lookups, timeout, |found| {
+        let outcome = self.find(lookups, timeout, Repeat::UnlessSlow, |found| {
             all.retain(|other| other != found);
             all.insert(0, found.clone());
             false
         });
-        all
+        (all, outcome.err().unwrap_or_default())
     }
 
     fn find(
         self: &Arc<Self>,
         lookups: &[Lookup],
         timeout: Duration,
+        repeat: Repeat,
         mut is_wanted: impl FnMut(&ResolvedCredential) -> bool,
     ) -> Result<ResolvedCredential, Outlook> {
         let asked = Instant::now();
@@ -94,11 +103,12 @@ impl Lookups {
         let mut outlook = Outlook::Settled;
         loop {
             for lookup in std::mem::take(&mut open) {
-                if let Some(Run::Ended { began, answer, .. }) = runs.get(&lookup.key) {
+                if let Some(Run::Ended { began, ended, answer }) = runs.get(&lookup.key) {
                     if let Some(found) = answer.found.iter().find(|found| is_wanted(found)) {
                         return Ok(found.clone());
                     }
-                    if *began >= asked {
+                    let is_slow = ended.duration_since(*began) > CURRENT;
+                    if *began >= asked || (is_slow && repeat == Repeat::UnlessSlow) {
                         outlook = outlook.max(answer.outlook);
                         continue;
                     }

@@ -85,10 +85,6 @@ pub(crate) struct Unrenewable {
 }
 
 impl Unrenewable {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.patterns.is_empty()
-    }
-
     pub(crate) fn contains(&self, image: &Reference) -> bool {
         let name = format!("{}/{}", image.registry(), image.repository());
         self.patterns.iter().any(|pattern| matches_image(pattern, &name))
@@ -146,7 +142,7 @@ impl Providers {
                     Err(ProvidersError::Odd { path, why: "it is not executable".to_owned() })
                 }
                 Ok(_) if token_attributes.is_some() => {
-                    Ok(format!("{name} (takes a service account's token, so its images are fetched whole)"))
+                    Ok(format!("{name} (takes a service account's token, so its images may be downloaded whole)"))
                 }
                 Ok(_) => Ok(name),
             }

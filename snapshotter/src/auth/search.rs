@@ -16,7 +16,7 @@ use super::providers::RUN_TIMEOUT;
 use crate::labels::PullSecret;
 
 /// How long a stored credential waits for a fresh one. A nydusd of an earlier release gives up after 8 s.
-const HEAD_START: Duration = Duration::from_secs(5);
+pub(crate) const HEAD_START: Duration = Duration::from_secs(5);
 /// A credential that is rejected this soon has probably never worked.
 const AT_ONCE: Duration = Duration::from_secs(5);
 const MAX_REJECTED: usize = 256;
@@ -28,8 +28,6 @@ const LAG: Duration = Duration::from_secs(10);
 const GIVEN_UP: Duration = Duration::from_secs(30);
 const MIN_PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(4);
-/// How long a missing blob waits for fresh credentials. nydusd gives up after 25 s.
-const LATEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Stored credentials that are tried on a missing blob. Many wrong ones could lock the account.
 const LATEST_STORED: usize = 4;
 
@@ -87,12 +85,8 @@ impl Search {
         self.rejected.clear();
         self.futile = 0;
         let earlier = self.gave_up.replace((Instant::now(), outlook));
-        self.patience = match outlook {
-            _ if earlier.is_some_and(|(when, _)| when.elapsed() < GIVEN_UP) => Duration::ZERO,
-            Outlook::Settled => Duration::ZERO,
-            Outlook::Lagging => LAG,
-            Outlook::Failing => RUN_TIMEOUT,
-        };
+        let has_just_given_up = earlier.is_some_and(|(when, _)| when.elapsed() < GIVEN_UP);
+        self.patience = if has_just_given_up { Duration::ZERO } else { patience(outlook) };
     }
 
     /// Returns what to log after [`Self::next`] has found nothing.
@@ -108,9 +102,24 @@ impl Search {
     }
 }
 
-/// Returns the fresh credentials and the latest stored ones, for a reader whose own may or may not have expired. Blocks.
-pub(crate) fn latest(keychain: &Keychain, image: &Reference, pulls: Vec<PullSecret>) -> Vec<ResolvedCredential> {
-    let mut all = keychain.all_fresh(image, LATEST_TIMEOUT);
+/// Returns for how long it is worth asking again.
+fn patience(outlook: Outlook) -> Duration {
+    match outlook {
+        Outlook::Settled => Duration::ZERO,
+        Outlook::Lagging => LAG,
+        Outlook::Failing => RUN_TIMEOUT,
+    }
+}
+
+/// Returns the fresh credentials and the latest stored ones, for a reader whose own may or may not have expired, and the [`patience`]
+/// if none works. Blocks for `timeout` at most.
+pub(crate) fn latest(
+    keychain: &Keychain,
+    image: &Reference,
+    pulls: Vec<PullSecret>,
+    timeout: Duration,
+) -> (Vec<ResolvedCredential>, Duration) {
+    let (mut all, outlook) = keychain.all_fresh(image, timeout);
     let limit = all.len() + LATEST_STORED;
     let suspects = Vec::from_iter(pulls.iter().map(ResolvedCredential::from));
     for stored in keychain.candidates(image, pulls, &suspects).iter().map(ResolvedCredential::from) {
@@ -118,7 +127,7 @@ pub(crate) fn latest(keychain: &Keychain, image: &Reference, pulls: Vec<PullSecr
             all.push(stored);
         }
     }
-    all
+    (all, patience(outlook))
 }
 
 /// Paces the repetitions of one step, each on a copy of the same [`Search`].

@@ -14,7 +14,6 @@ use nydusd::api::client::{Client, ClientError};
 
 use super::{Daemon, Daemons, Inner, Owner, template};
 use crate::auth::providers::Unrenewable;
-use crate::labels;
 use crate::status::SnapshotError;
 
 /// An image takes at most 70 bytes, and nydusd accepts 51,200.
@@ -105,24 +104,6 @@ impl Inner {
         Ok(if labels.is_empty() { default } else { labels.iter().filter_map(time).min() })
     }
 
-    /// Returns the containers and the `complete_after` to report. Blocks.
-    fn use_of(
-        &self,
-        image: u64,
-        containers: u32,
-        unrenewable: &Unrenewable,
-    ) -> Result<(u32, Option<u32>), SnapshotError> {
-        if !unrenewable.is_empty()
-            && !self.template.has_store()
-            && let Some(record) = self.meta.by_id(image)?
-            && labels::reference(&record.labels).is_some_and(|reference| unrenewable.contains(&reference))
-        {
-            // It is fetched while the password of its pull lasts, and kept like an image in use: its next pod brings no new one.
-            return Ok((containers.max(1), Some(0)));
-        }
-        Ok((containers, self.complete_after(image)?))
-    }
-
     /// Notes that a daemon serves an image, and reports its containers.
     pub(super) fn set_mounted(&self, daemon: &Daemon, image: u64, owner: Owner) {
         let mut state = daemon.lock();
@@ -170,12 +151,11 @@ impl Inner {
     async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
         let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
         let count = move |inner: &Self| -> Result<Vec<_>, SnapshotError> {
-            let unrenewable = inner.settings.keychain.unrenewable();
             let counts = inner.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
             images
                 .into_iter()
                 .zip(counts)
-                .map(|(image, count)| Ok((image, inner.use_of(image, count, &unrenewable)?)))
+                .map(|(image, count)| Ok((image, (count, inner.complete_after(image)?))))
                 .collect()
         };
         let mut changed = self.blocking(count).await?;

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nydus_registry::registry::Reference;
+use nydus_registry::route::{Candidates, Readability};
 use nydus_registry::{BackendKind, Credential, CredentialSource, Route, RouteOptions};
 use nydusd::backend_source;
 use nydusd::config::Template;
@@ -13,6 +16,11 @@ use super::sources::RemoteSource;
 use super::{Daemons, Inner, template};
 use crate::labels::{self, Labels};
 use crate::meta::Record;
+
+/// For the test whether the node's own identity may read an image.
+const IDENTITY_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a missing blob waits for fresh credentials. It asks only once, so that a pull is refused in time.
+const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Daemons {
     /// Whether images are read from the registries that they were pulled from.
@@ -25,6 +33,33 @@ impl Daemons {
         let inner = self.inner.clone();
         let labels = labels.clone();
         tokio::task::spawn_blocking(move || inner.route(&labels, None, options)).await?
+    }
+
+    /// Whether `blob` may be out of reach once the password of the pull with these labels has ended.
+    pub(crate) async fn loses_access(&self, labels: &Labels, blob: &str) -> bool {
+        let Some(image) = labels::reference(labels).filter(|_| self.reads_registries()) else { return false };
+        if !labels.contains_key(labels::PULL_SECRET) && self.inner.settings.keychain.find(&image).is_none() {
+            return false;
+        }
+        !self.is_renewable(image, blob).await.unwrap_or_else(|error| {
+            tracing::warn!(blob, error = format!("{error:#}"), "cannot test whether a password can be renewed");
+            false
+        })
+    }
+
+    /// Without a service account's token, a provider may fall back on the node's own identity.
+    async fn is_renewable(&self, image: Reference, blob: &str) -> Result<bool> {
+        let mut template = self.inner.template_for(&image);
+        let ask = move |inner: &Inner| {
+            let keychain = &inner.settings.keychain;
+            Ok(keychain.unrenewable().contains(&image).then(|| keychain.provided_for_mount(&image)))
+        };
+        let Some(provided) = self.inner.blocking(ask).await? else { return Ok(true) };
+        let Some(credential) = provided else { return Ok(false) };
+        template::set_credential(&mut template, &credential);
+        let options = RouteOptions { deadline: IDENTITY_TIMEOUT, ..RouteOptions::default() };
+        let route = Route::to(&template.resolve_any()?.config.backend, options)?;
+        Ok(matches!(route.probe(&blob.parse()?, &|| ()).await, Readability::Readable))
     }
 
     /// Opens the route to all sources of a snapshot.
@@ -74,9 +109,10 @@ impl Inner {
         let list = {
             let inner = self.clone();
             let find = find.clone();
-            move || -> Result<Vec<Credential>> {
-                let sections = inner.candidates(find(&inner)?)?;
-                sections.iter().map(|section| backend_source::credential(section).map_err(anyhow::Error::msg)).collect()
+            move || -> Result<Candidates> {
+                let list = inner.candidates(find(&inner)?, CANDIDATES_TIMEOUT)?;
+                let found = backend_source::candidates(&list).map_err(anyhow::Error::msg)?;
+                Ok(Candidates { patience: Duration::ZERO, ..found })
             }
         };
         let reader = Reader::new(self);

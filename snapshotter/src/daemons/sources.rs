@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use std::{fs, io};
 
 use nydus_registry::BackendKind;
@@ -150,7 +151,7 @@ impl Daemons {
                 Some(repository) => inner.remote(&record, &repository)?,
                 None => instance.image.and_then(|image| image.parse().ok()).map(RemoteSource::of),
             };
-            remote.map(|remote| inner.candidates(remote).map(Value::from)).transpose()
+            remote.map(|remote| inner.candidates(remote, search::HEAD_START)).transpose()
         };
         self.inner.blocking(lookup).await
     }
@@ -263,21 +264,26 @@ impl Inner {
         Ok(remotes)
     }
 
-    fn template_for(&self, repository: &Reference) -> Template {
+    pub(super) fn template_for(&self, repository: &Reference) -> Template {
         let mut template = self.template.clone().without_store();
         template::set_repository(&mut template, repository, self.settings.skip_verify);
         template
     }
 
     /// Changes nothing. Blocks while helpers and providers run.
-    pub(super) fn candidates(&self, RemoteSource { reference, secret, .. }: RemoteSource) -> Result<Vec<Value>> {
+    pub(super) fn candidates(
+        &self,
+        RemoteSource { reference, secret, .. }: RemoteSource,
+        timeout: Duration,
+    ) -> Result<Value> {
         let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
         let section = |credential: &ResolvedCredential| {
             let mut template = self.template_for(&reference);
             template::set_credential(&mut template, credential);
             json!({"type": "registry", "config": template.backend_table()})
         };
-        Ok(search::latest(&self.settings.keychain, &reference, pulls).iter().map(section).collect())
+        let (found, patience) = search::latest(&self.settings.keychain, &reference, pulls, timeout);
+        Ok(json!({"sections": Vec::from_iter(found.iter().map(section)), "patience": patience.as_secs()}))
     }
 
     /// Picks a credential for the repository, first that of its last pull.
@@ -355,6 +361,22 @@ pub(super) fn resolve_source(
     Ok((template, repository.into_labels()))
 }
 
+/// Returns the template with a local backend if the data layers from `parent` down hold all `blobs`, and else unchanged.
+pub(super) fn prefer_downloaded(
+    template: Template,
+    meta: &Meta,
+    layout: &Layout,
+    parent: &str,
+    blobs: &[String],
+) -> Result<Template, ServeError> {
+    let layers = meta.ancestors(parent)?.into_iter().filter(|(layer, _)| layer.content == Content::Data);
+    let directories = Vec::from_iter(layers.map(|(layer, _)| layout.blobs(layer.id)).filter(|path| path.is_dir()));
+    let has_all = blobs.iter().all(|blob| directories.iter().any(|directory| directory.join(blob).is_file()));
+    let names = Vec::from_iter(directories.iter().map(|directory| directory.to_string_lossy()));
+    let Some((first, others)) = names.split_first().filter(|_| has_all) else { return Ok(template) };
+    Ok(template::with_local_backend(&template, json!({"dir": first, "alt_dirs": others}))?)
+}
+
 /// The blobs of an image that are on this node.
 struct LocalBlobs {
     /// The table of a `localfs` backend.
@@ -367,7 +389,7 @@ impl LocalBlobs {
     /// deletes them with the image's name, even under a running container.
     fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
         let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
-        let links = layout.snapshot(image).join("blobs");
+        let links = layout.blobs(image);
         let mut found = Vec::new();
         for blob in blobs {
             let (stored, link) = (store.join(blob), links.join(blob));

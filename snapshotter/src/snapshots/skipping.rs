@@ -31,7 +31,12 @@ impl Snapshots {
             }
             Skip::Estargz { target, table, below } => {
                 let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
-                match self.inner.indexer.as_ref()?.index(&table, labels, below).await {
+                let indexer = self.inner.indexer.as_ref()?;
+                if self.inner.daemons.loses_access(labels, &table.layer).await {
+                    tracing::info!(layer = table.layer, "an eStargz layer is unpacked: its password cannot be renewed");
+                    return None;
+                }
+                match indexer.index(&table, labels, below).await {
                     Ok(temp) => Some((target, Skipped::Estargz(temp))),
                     Err(error) => {
                         let error = full_text(&error);

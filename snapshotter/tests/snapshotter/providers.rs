@@ -5,11 +5,12 @@ use std::io::Read as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::time::Duration;
 
+use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use serde_json::json;
 
 use crate::fixture::{self, Fixture, Mounted, labels, mounted};
-use crate::golden::{Golden, pull_as};
+use crate::golden::{Golden, pull_as, skip_data_layers};
 use crate::renewal::{Registry, blocking, files, password};
 
 /// An image that was pulled with the first password, on a node with a provider that fails and one that works.
@@ -22,13 +23,14 @@ struct Node {
 
 impl Node {
     async fn start() -> Option<Self> {
-        let (mut fixture, registry, golden, image) = Self::pull(|config| config).await?;
+        let (mut fixture, registry, golden) = Self::empty().await?;
+        let image =
+            pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &registry.image())]).await;
         let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
         Some(Self { root, fixture, registry, _golden: golden })
     }
 
-    /// Pulls with an edited configuration of the providers, and also returns the image's snapshot.
-    async fn pull(edit: fn(String) -> String) -> Option<(Fixture, Registry, Golden, String)> {
+    async fn empty() -> Option<(Fixture, Registry, Golden)> {
         let nydusd = fixture::nydusd()?;
         let golden = Golden::unpack();
         let registry = Registry::start(&golden.blobs());
@@ -44,10 +46,7 @@ impl Node {
         // Before the providers' configuration exists, as at the boot of a cloud's node.
         fixture.start().await;
         provide(&fixture, &registry, &format!("echo {}", password(1)));
-        fs::write(&config, edit(fs::read_to_string(&config).expect("read"))).expect("written");
-        let image =
-            pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &registry.image())]).await;
-        Some((fixture, registry, golden, image))
+        Some((fixture, registry, golden))
     }
 
     /// Revokes the first password. The provider then gives what `script` prints.
@@ -212,16 +211,57 @@ async fn stale_pull_secrets_do_not_fail_a_read_while_the_provider_lags() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn image_of_a_service_account_outlasts_its_password() {
-    let with_token = |config: String| config.replace(r#""name":"#, r#""tokenAttributes":{},"name":"#);
-    let Some((mut fixture, registry, golden, image)) = Node::pull(with_token).await else { return };
-    let client = nydusd::api::Client::new(fixture.root().join("socket/shared/api.sock"));
-    let is_complete = async || {
-        let directories = client.cache().await.unwrap_or_default().directories;
-        directories.iter().any(|directory| directory.complete.values().eq([&true]))
+async fn provider_is_asked_again_where_the_registry_hides_blobs() {
+    let Some(node) = Node::start().await else { return };
+    node.registry.0.hide_private_content();
+    node.rotate(&recovering("kill $$"));
+    node.read_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "its provider takes 22 s"]
+async fn slow_provider_is_waited_for_where_the_registry_hides_blobs() {
+    let Some(node) = Node::start().await else { return };
+    node.registry.0.hide_private_content();
+    node.rotate(&format!("sleep 22; echo {}", password(2)));
+    node.read_all().await;
+}
+
+/// Starts a node whose provider takes a service account's token, and gives the password with this number without one.
+async fn with_token_attributes(number: usize) -> Option<(Fixture, Registry, Golden)> {
+    let (fixture, registry, golden) = Node::empty().await?;
+    provide(&fixture, &registry, &format!("echo {}", password(number)));
+    let path = fixture.dir.path().join("providers.json");
+    let config = fs::read_to_string(&path).expect("read");
+    fs::write(path, config.replace(r#""name":"#, r#""tokenAttributes":{},"name":"#)).expect("written");
+    Some((fixture, registry, golden))
+}
+
+fn pulled_with<'a>(image: &'a str, password: &'a str) -> [(&'a str, &'a str); 3] {
+    [
+        ("containerd.io/snapshot/cri.image-ref", image),
+        ("containerd.io/snapshot/pullusername", "puller"),
+        ("containerd.io/snapshot/pullsecret", password),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_of_a_service_account_fails_unless_it_gets_every_byte() {
+    let Some((mut fixture, registry, _golden)) = with_token_attributes(9).await else { return };
+    let (parent, boot) = skip_data_layers(&mut fixture, "one", &pulled_with(&registry.image(), &password(1))).await;
+    registry.0.set(Mode::Corrupt);
+    let refusal = loop {
+        let refusal = fixture.prepare("extract", &parent, boot.clone()).await.expect_err("it is damaged");
+        if !refusal.message().contains("pull it again") {
+            break refusal;
+        }
     };
-    wait::until_async("the completion, without any container", is_complete).await.expect("in time");
-    registry.rotate(2);
-    let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
-    blocking(move || golden.compare(root.path())).await;
+    assert!(refusal.message().contains("damaged") && refusal.message().contains("own identity"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_that_the_node_may_read_stays_lazy_despite_token_attributes() {
+    let Some((mut fixture, registry, golden)) = with_token_attributes(1).await else { return };
+    pull_as(&mut fixture, &golden, "one", &pulled_with(&registry.image(), &password(1))).await;
+    assert!(!fixture.root().join("snapshots/1/blobs").exists());
 }

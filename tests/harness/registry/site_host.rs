@@ -25,6 +25,8 @@ pub struct Rules {
     pub fault: Option<(&'static str, u16)>,
     /// The URL to which it redirects requests for ranges.
     pub redirect: Option<String>,
+    /// Requests for ranges wait while it is locked.
+    pub gate: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// It stops when dropped.
@@ -113,6 +115,9 @@ impl Server {
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
             return Ok(());
         }
+        if head.contains("\r\nrange: ") {
+            drop(self.rules.gate.lock().await);
+        }
         let head = head.replacen(&format!(" {}/", self.rules.root), " /v2/", 1);
         let mut registry = TcpStream::connect(&self.registry).await?;
         registry.write_all(head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes()).await?;
@@ -123,7 +128,7 @@ impl Server {
     fn own_answer(&self, head: &str) -> Result<Option<String>> {
         let path = head.split(' ').nth(1).context("no request")?;
         let has = |header: String| head.lines().any(|line| line.eq_ignore_ascii_case(&header));
-        let Rules { root, header, account, fault, ref redirect } = self.rules;
+        let Rules { root, header, account, fault, ref redirect, .. } = self.rules;
         let refusal = |status| Ok(Some(response(status, "", "")));
         if let Some(account) = account.filter(|_| path.starts_with("/token")) {
             if !has(format!("authorization: Basic {account}")) {

@@ -42,22 +42,7 @@ async fn image_whose_password_cannot_be_renewed_is_downloaded() -> Result<()> {
     let [source, target] = ["1", "both"].map(|tag| format!("{}/app:{tag}", site.registry.host));
     run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--merge-platform"))?;
     let mut node = Node::start(&site.scratch.dir("n")?, &site.setup(&["enable_index_detect"]))?;
-    let provider = json!({
-        "name": "false", "matchImages": [site.link.host], "defaultCacheDuration": "0s", "tokenAttributes": {},
-        "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
-    });
-    let providers = node.dir.join("providers.json");
-    std::fs::write(&providers, json!({"providers": [provider]}).to_string())?;
-    let section = format!(
-        "\n[remote.auth]\nenable_kubelet_credential_providers = true\ncredential_provider_config = {providers:?}\n\
-         credential_provider_bin_dir = '/bin'\n"
-    );
-    let config = node.dir.join("snapshotter.toml");
-    std::fs::write(&config, std::fs::read_to_string(&config)? + &section)?;
-    node.snapshotter.crash()?;
-    node.restart_snapshotter()?;
-    let prepare = || run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "connected"]));
-    wait::until_ok("containerd's new connection", prepare)?;
+    node.add_provider_with_token_attributes(&site.link.host)?;
     node.cri().await?.pull(&format!("{}/app:both", site.link.host)).await?;
     ensure!(has(&node, &layers[0])?, "{}", node.snapshotter.log());
     await_log(&node, "its password cannot be renewed", 1)

@@ -45,8 +45,7 @@ impl Site {
         authority.issue_client()?;
         let setup = Setup {
             direct: !has_mirror,
-            // The mirror would ask anonymously whether each pulled image is public, and so go past a host that demands a login.
-            shares_content: false,
+            shares_content: true,
             image_service: true,
             only_hosts: true,
             environment: vec![("DOCKER_CONFIG".into(), scratch.dir("docker")?.display().to_string())],
@@ -88,6 +87,10 @@ impl Site {
     /// Converts and pulls a pushed image, and mounts the root of a container.
     async fn mount(&self, registry: &str, repository: &str) -> Result<()> {
         run(&mut self.convert(&self.registry.host, repository)?)?;
+        self.mount_converted(registry, repository).await
+    }
+
+    async fn mount_converted(&self, registry: &str, repository: &str) -> Result<()> {
         let image = format!("{registry}/{repository}:lazy");
         self.cri.pull_as(&image, "u", "p").await?;
         let ctr = |words: &[&str]| run(self.node.containerd.ctr().args(["-n", "k8s.io"]).args(words));
@@ -213,4 +216,31 @@ async fn host_with_wrong_bytes_is_passed_over() -> Result<()> {
     site.read("app", 0)?;
     assert!(corrupt.sent() > 0);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_of_a_service_account_needs_no_registry_after_one_slow_pull() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let mut site = Site::start(false).await?;
+    site.node.add_provider_with_token_attributes(NAME)?;
+    site.cri = Cri::connect(&site.node.dir.join("snap.sock"), &site.node.dir.join("pods")).await?;
+    let rules = Rules { root: "/v2", account: Some(ACCOUNT), ..Rules::default() };
+    let closed = rules.gate.clone().lock_owned().await;
+    let host = site.host(rules).await?;
+    site.configure(NAME, &format!("[host.{:?}]\nskip_verify = true", host.url))?;
+    site.push("app").await?;
+    let open_late = async {
+        let has_left = async || site.node.snapshotter.log().contains("goes on in the background");
+        wait::until_async("the end of the first Prepare", has_left).await?;
+        drop(closed);
+        Ok(())
+    };
+    tokio::try_join!(site.mount(NAME, "app"), open_late)?;
+    site.push("original").await?;
+    run(site.convert(&site.registry.host, "original")?.arg("--oci-ref"))?;
+    site.mount_converted(NAME, "original").await?;
+    drop(host);
+    (0..FILES).try_for_each(|file| site.read("app", file).and(site.read("original", file)))
 }

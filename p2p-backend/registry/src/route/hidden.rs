@@ -4,6 +4,7 @@
 //! others are tried beside it, and replace it only if they read the blob.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,29 @@ use crate::registry::RegistryError;
 
 /// A blob that no credential has read counts as missing for this long.
 const PAUSE: Duration = Duration::from_secs(10);
+/// Between the lookups of one search.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A blob waits for better credentials only once, until its searches have paused for this long.
+const FORGOTTEN: Duration = Duration::from_secs(30);
 
-/// When each blob was found to be missing. Locked while credentials are tried.
-pub(super) type Missing = tokio::sync::Mutex<HashMap<BlobId, Instant>>;
+/// The credentials to try on a missing blob.
+#[derive(Debug, Default)]
+pub struct Candidates {
+    /// The best first.
+    pub credentials: Vec<Credential>,
+    /// For how long a slow, failing or lagging program may yet issue a better one.
+    pub patience: Duration,
+}
+
+/// The search for each blob that seems missing. Locked while credentials are tried.
+pub(super) type Missing = tokio::sync::Mutex<HashMap<BlobId, Search>>;
+
+pub(super) struct Search {
+    began: Instant,
+    /// When credentials were last tried.
+    tried: Instant,
+    has_given_up: bool,
+}
 
 impl Source {
     /// Whether its answer may depend on the credential, although it is no denial.
@@ -33,23 +54,50 @@ impl Sources {
     /// Looks for a credential to which one of `hosts` shows `blob`. Returns whether the credential has changed since `seen`.
     pub(super) async fn uncover(&self, blob: &BlobId, hosts: &[Arc<str>], seen: u64, deadline: Instant) -> bool {
         let search = async {
-            let mut missing = self.missing.lock().await;
-            missing.retain(|_, since| since.elapsed() < PAUSE);
-            if self.credentials_seen() != seen || missing.contains_key(blob) {
-                return;
+            let mut useless = Vec::new();
+            while self.try_candidates(blob, hosts, seen, &mut useless).await.is_continue() {
+                tokio::time::sleep(INTERVAL).await;
             }
-            for candidate in self.candidates().await {
-                if !self.uses(&candidate) && self.reads_with(&candidate, blob, hosts).await {
-                    tracing::info!(place = %self.place, "the registry hid a blob from the pull credential, which was replaced");
-                    return self.set_credential(candidate);
-                }
-            }
-            missing.insert(blob.clone(), Instant::now());
         };
         if !hosts.is_empty() && timeout_at(deadline, Box::pin(search)).await.is_err() {
             tracing::debug!(place = %self.place, %blob, "no time is left to try other credentials");
         }
         self.credentials_seen() != seen
+    }
+
+    /// Takes one step of a search, which all readers of the blob share.
+    async fn try_candidates(
+        &self,
+        blob: &BlobId,
+        hosts: &[Arc<str>],
+        seen: u64,
+        useless: &mut Vec<Credential>,
+    ) -> ControlFlow<()> {
+        let mut missing = self.missing.lock().await;
+        missing.retain(|_, search| search.tried.elapsed() < FORGOTTEN);
+        let began = match missing.get(blob) {
+            _ if self.credentials_seen() != seen => return ControlFlow::Break(()),
+            Some(search) if search.has_given_up && search.tried.elapsed() < PAUSE => return ControlFlow::Break(()),
+            Some(search) if search.tried.elapsed() < INTERVAL => return ControlFlow::Continue(()),
+            Some(search) => search.began,
+            None => Instant::now(),
+        };
+        let Candidates { credentials, patience } = self.candidates().await;
+        for candidate in credentials {
+            if self.uses(&candidate) || useless.contains(&candidate) {
+                continue;
+            }
+            if self.reads_with(&candidate, blob, hosts).await {
+                tracing::info!(place = %self.place, "the registry hid a blob from the pull credential, which was replaced");
+                self.set_credential(candidate);
+                missing.clear();
+                return ControlFlow::Break(());
+            }
+            useless.push(candidate);
+        }
+        let has_given_up = began.elapsed() >= patience;
+        missing.insert(blob.clone(), Search { began, tried: Instant::now(), has_given_up });
+        if has_given_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     async fn reads_with(&self, credential: &Credential, blob: &BlobId, hosts: &[Arc<str>]) -> bool {

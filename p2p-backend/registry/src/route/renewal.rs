@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::alternatives::{Alternative, Lookup};
+use super::hidden::Candidates;
 use super::sources::Sources;
 use crate::credentials::Credential;
 
@@ -21,14 +22,14 @@ use crate::credentials::Credential;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type CredentialResult = Result<Credential, String>;
-type Candidates = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Credential>, String>> + Send + Sync>;
+type ListCandidates = Arc<dyn Fn() -> BoxFuture<'static, Result<Candidates, String>> + Send + Sync>;
 
 /// Provides the current credential of one repository, and optionally other locations of its blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct CredentialSource {
     get: Arc<dyn Fn() -> BoxFuture<'static, CredentialResult> + Send + Sync>,
     lookup: Option<Lookup>,
-    candidates: Option<Candidates>,
+    candidates: Option<ListCandidates>,
 }
 
 impl fmt::Debug for CredentialSource {
@@ -60,7 +61,7 @@ impl CredentialSource {
     #[must_use]
     pub fn with_candidates<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Result<Vec<Credential>, String>> + Send + 'static,
+        F: Future<Output = Result<Candidates, String>> + Send + 'static,
     {
         Self { candidates: Some(Arc::new(move || list().boxed())), ..self }
     }
@@ -88,13 +89,13 @@ impl Renewal {
 
 impl Sources {
     /// Returns the credentials to try on a missing blob.
-    pub(super) async fn candidates(&self) -> Vec<Credential> {
+    pub(super) async fn candidates(&self) -> Candidates {
         let Some(list) = self.renewal.as_ref().and_then(|renewal| renewal.source.candidates.as_ref()) else {
-            return Vec::new();
+            return Candidates::default();
         };
         list().await.unwrap_or_else(|why| {
             tracing::warn!(place = %self.place, why, "cannot look up other credentials for a missing blob");
-            Vec::new()
+            Candidates::default()
         })
     }
 

@@ -37,7 +37,7 @@ async fn host(site: &Site, rng: &mut Rng) -> Result<(SiteHost, String, String)> 
     let fault = rng
         .choice([("/", 404), ("/", 503), ("/", 403), ("/blobs/", 404), ("/blobs/", 500)])
         .filter(|_| rng.u8(..3) == 0);
-    let rules = Rules { root, header, fault, redirect: None, account: (rng.u8(..4) == 0).then_some(ACCOUNT) };
+    let rules = Rules { root, header, fault, account: (rng.u8(..4) == 0).then_some(ACCOUNT), ..Rules::default() };
     keys.push(format!("# {rules:?}\n"));
     let host = SiteHost::start(&site.registry.host, tls, rules).await?;
     let address = format!("{}{path}", host.url.trim_start_matches(if rng.bool() { "https://" } else { " " }));
