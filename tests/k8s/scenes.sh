@@ -523,8 +523,11 @@ scene_preheat() {
 scene_mirror_only() {
   local before name=shared$RANDOM
   uninstalled; before=$(pids containerd kubelet)
+  on_all 'rm -f /var/lib/shoal-mirror/data/hosts.json'
   page reference/kubernetes 'Only the mirror' 1
   rolled_out; await is_one_cluster
+  # Without a snapshotter, the installer hands over containerd's hosts, of which the mirror itself is one.
+  await on n1 'grep -q 127.0.0.1:4001 /var/lib/shoal-mirror/data/hosts.json'
   app $name:1 32; deploy shared "$registry/$name:1" "$idle"
   echo "the registry sent $(egress $name) bytes of a plain image of 32 MiB and busybox"
   [ "$(egress $name)" -le $((36 << 20)) ]
