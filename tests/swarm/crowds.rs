@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_swarm::limits::CROWD;
-use nydus_swarm::sickness::Case;
+use nydus_swarm::sickness::{Case, Sickness};
 use nydus_swarm::{Limits, LivelockDetector, Outcome, Scenario, find_cycle};
 
 /// Runs seeds on all cores; returns their outcomes.
@@ -136,6 +136,25 @@ fn one_sick_node_slows_no_other() {
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
         assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
     }
+}
+
+#[test]
+fn node_with_a_bad_route_to_the_registry_is_passed_over() {
+    // A lone reader and three crowds, in clusters of four.
+    for (seed, sickness) in
+        [20, 27, 34, 37].into_iter().flat_map(|seed| [(seed, Sickness::StuckRoute), (seed, Sickness::SlowRoute(1))])
+    {
+        let case = Case::draw(seed).with(sickness);
+        let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
+        assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
+    }
+}
+
+#[test]
+fn read_that_times_out_is_left_to_a_peer() {
+    // No reader of this seed has a prompt read to compare the stuck one with.
+    let outcome = Case::draw(21).with(Sickness::StuckRoute).scenario(true).run(21);
+    assert!(outcome.violations.is_empty() && outcome.slowest_seconds() < 20.0, "{:#?}", outcome.violations);
 }
 
 #[test]

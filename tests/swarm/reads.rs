@@ -19,6 +19,8 @@ use crate::world::{World, object_number};
 
 /// Microseconds after which the driver knows that the registry takes no connection.
 const CONNECT_CHECK: u64 = 450_000;
+/// Microseconds after which it gives up on a silent body.
+const STALL_TIMEOUT: u64 = 10_000_000;
 
 impl World<'_> {
     /// Returns how long the registry takes to answer a node without a body.
@@ -53,6 +55,10 @@ impl World<'_> {
         };
         if let Some(end) = end {
             return self.notify(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
+        }
+        if self.nodes[node].sickness == Some(Sickness::StuckRoute) {
+            let end = ReadEnd::TimedOut;
+            return self.notify(self.now + STALL_TIMEOUT, node, Event::ReadEnded { reading, end });
         }
         let mut stream = Stream::new(Source::Registry(reading.0), node, object, self.scenario.segment);
         let pieces = pieces.map(|piece| Part::Piece { piece, offset: if piece == first { offset } else { 0 } });

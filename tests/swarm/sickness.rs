@@ -3,7 +3,7 @@
 use nydus_scheduler::grid::{GROUP, PIECE};
 
 use crate::event::SimEvent;
-use crate::net::MEGABIT;
+use crate::net::{Link, MEGABIT};
 use crate::node::{number, peer};
 use crate::registry::RegistryMode;
 use crate::scenario::{Fault, SECOND};
@@ -30,6 +30,10 @@ pub enum Sickness {
     Disk,
     /// Its packets to the registry are dropped.
     NoRoute,
+    /// Only its route to the registry is slow, with so many Mbit/s.
+    SlowRoute(u64),
+    /// The registry accepts its reads, and sends nothing.
+    StuckRoute,
 }
 
 /// A cluster with one sick node.
@@ -67,6 +71,12 @@ impl Case {
             has_small_blobs: rng.bool(),
             has_tokens: rng.bool(),
         }
+    }
+
+    /// Returns the same cluster with another fault.
+    #[must_use]
+    pub fn with(self, sickness: Sickness) -> Self {
+        Self { sickness, ..self }
     }
 
     /// Returns its scenario, or that of the same cluster without the fault. The registry has a link like a node's.
@@ -122,7 +132,10 @@ impl World<'_> {
                     self.schedule(self.now + STUTTER.0 + STUTTER.1, SimEvent::Fault(fault));
                 }
                 Some(Sickness::Disk) => self.nodes[number].full = true,
-                None | Some(Sickness::NoRoute) => {}
+                Some(Sickness::SlowRoute(megabits)) => {
+                    _ = self.slow_routes.insert(number, Link::new(megabits * MEGABIT))
+                }
+                None | Some(Sickness::NoRoute | Sickness::StuckRoute) => {}
             }
         }
     }

@@ -135,7 +135,7 @@ impl World<'_> {
                 Some(from) => &mut self.up[from],
                 None => {
                     self.outcome.egress += length;
-                    &mut self.registry.link
+                    self.slow_routes.get_mut(&to).unwrap_or(&mut self.registry.link)
                 }
             };
             segment.congested = link.is_full(self.now);

@@ -36,6 +36,8 @@ pub struct World<'s> {
     pub(crate) nodes: Vec<Node>,
     pub(crate) up: Vec<Link>,
     pub(crate) down: Vec<Link>,
+    /// These nodes get the bytes of the registry over a link of their own.
+    pub(crate) slow_routes: BTreeMap<usize, Link>,
     pub(crate) registry: Registry,
     /// `None` if each node has a dedicated machine.
     pub(crate) cores: Option<Cores>,
@@ -118,6 +120,7 @@ impl<'s> World<'s> {
             events: BinaryHeap::new(),
             up: (0..nodes.len()).map(link).collect(),
             down: (0..nodes.len()).map(link).collect(),
+            slow_routes: BTreeMap::new(),
             nodes,
             registry: Registry::new(scenario.registry_rate, scenario.registry_latency),
             cores: scenario.host.map(|host| Cores::new(host, scenario.nodes)),

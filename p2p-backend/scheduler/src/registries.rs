@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::Context;
 use crate::download::BUSY_RETRY;
-use crate::grid::{GROUP, PIECE};
+use crate::grid::{GROUP, Object, PIECE};
 use crate::protocol::Origin;
 use crate::time::Time;
 use crate::view::Peer;
@@ -55,6 +55,23 @@ struct Registry {
     piece_time: Duration,
     /// When the last of those pieces began and ended.
     last_piece: Option<(Time, Time)>,
+    last_start: Option<FirstPiece>,
+    /// It has kept several nodes waiting, so one prompt start proves nothing before then.
+    erratic_until: Time,
+}
+
+/// The first piece of a read, by this node or by a peer that has passed it on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FirstPiece {
+    pub(crate) object: Object,
+    pub(crate) asked: Time,
+    pub(crate) arrived: Time,
+}
+
+impl FirstPiece {
+    pub(crate) fn took(self) -> Duration {
+        self.arrived.since(self.asked)
+    }
 }
 
 /// Splits an origin into registry and repository.
@@ -136,6 +153,21 @@ impl Registries {
         registry.last_piece = Some((began, now));
         let estimate = &mut registry.piece_time;
         *estimate = if estimate.is_zero() { took } else { took.min((*estimate * 3 + took) / 4) };
+    }
+
+    pub(crate) fn last_start(&self, origin: &Origin) -> Option<FirstPiece> {
+        self.get(origin)?.last_start
+    }
+
+    pub(crate) fn sample_start(&mut self, origin: &Origin, piece: FirstPiece) {
+        let registry = self.entry(origin);
+        registry.last_start = (piece.arrived >= registry.erratic_until).then_some(piece);
+    }
+
+    pub(crate) fn distrust_starts(&mut self, origin: &Origin, until: Time) {
+        let registry = self.entry(origin);
+        registry.last_start = None;
+        registry.erratic_until = until;
     }
 
     pub(crate) fn mark_in_reach(&mut self, origin: &Origin) {

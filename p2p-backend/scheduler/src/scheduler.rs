@@ -16,6 +16,7 @@ mod reading;
 mod requesting;
 mod serving;
 mod sources;
+mod stragglers;
 mod unranged;
 mod wanting;
 mod window;

@@ -203,7 +203,7 @@ impl Transfer {
                 let bytes = match self.next(&mut body, extent.end).await {
                     // The end of this read would break its uploads off, and their receivers would read the same registry.
                     Err(error @ UpstreamError::Silent { .. })
-                        if may_reconnect && !self.driver.state().uploads.is_empty() =>
+                        if may_reconnect && at > range.start && !self.driver.state().uploads.is_empty() =>
                     {
                         may_reconnect = false;
                         (_, body) = self.open(at..range.end, Some(pin.size())).await?.ok_or(error)?;

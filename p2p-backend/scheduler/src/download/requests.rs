@@ -223,6 +223,24 @@ impl OutgoingRequest {
             })
     }
 
+    /// Whether a piece is the first of its response, and the peer has had to wait for it too.
+    pub(crate) fn is_first_relayed(&self, piece: u32) -> bool {
+        self.begun == Mask::of(piece) && (self.streamed.has(piece) || self.promise != Promise::Queued)
+    }
+
+    /// Returns how long its current piece has been on its way from the registry to the peer.
+    pub(crate) fn time_upstream(&self, now: Time) -> Option<Duration> {
+        let reads = match self.receiving() {
+            Some(piece) => self.streamed.has(piece),
+            // A home node that may yet be refused announces a greater depth.
+            None => {
+                self.promise == Promise::Reading
+                    || (self.promise == Promise::Relaying && self.scope.is_to_home() && self.is_excused(now))
+            }
+        };
+        (reads && self.urgency == Urgency::Demand).then(|| now.since(self.times.began))
+    }
+
     fn stalls_at(&self, cx: &Context) -> Time {
         self.times.progressed + STALL + cx.timing.pieces(STALL_PIECES)
     }

@@ -1,7 +1,7 @@
 //! The reader's clock: a peer that is clearly slower than what this node could do without it is passed over, whatever the cause.
 //!
 //! A peer that has a piece is timed by its bytes. One that waits for it may be held up by the registry, which would hold up every other
-//! node too. It is timed by its answers to pings, unless this node reads the same registry faster.
+//! node too. It is timed by its answers to pings, unless the same registry serves other nodes faster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -94,6 +94,9 @@ impl Scheduler {
         for peer in awaited {
             self.judge(peer);
         }
+        if let Some(peer) = self.straggler() {
+            self.pass_over(peer);
+        }
         for (peer, object) in doubted {
             if self.usable(&peer) && self.peers.lateness.takes_ping(peer, now) {
                 self.ping(peer, object);
@@ -137,6 +140,11 @@ impl Scheduler {
         if !has_suspect || took < self.cx.timing.pace() {
             self.cx.timing.sample_pace(took);
         }
+    }
+
+    /// Returns how long one piece of a healthy peer takes at most, on this link and with this node's delays.
+    pub(super) fn longest_piece(&self, peer: Peer, object: Object) -> Duration {
+        self.allowance(peer, object) + self.patience() + self.clock.lag * ROUND_TRIPS
     }
 
     /// Returns the debt at which a peer is passed over.
@@ -244,7 +252,7 @@ impl Scheduler {
     }
 
     /// A registry that is only said to be late is not.
-    fn is_in_backoff(&self, object: Object) -> bool {
+    pub(super) fn is_in_backoff(&self, object: Object) -> bool {
         self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
     }
 

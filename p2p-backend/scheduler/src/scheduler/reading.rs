@@ -11,6 +11,7 @@ use crate::grid::{GROUP, Object, PIECE};
 use crate::place::Place;
 use crate::port::{Command, Credential, Event, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
 use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
+use crate::registries::FirstPiece;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
@@ -85,6 +86,7 @@ impl Scheduler {
             started: now,
             heard: now,
             began: now,
+            is_new: true,
             cause,
         };
         if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
@@ -234,6 +236,10 @@ impl Scheduler {
         let provenance =
             std::mem::replace(&mut read.provenance, Provenance::of(read.request.upstream, &self.cx.config));
         read.stage = ReadStage::BetweenPieces;
+        if std::mem::take(&mut read.is_new) {
+            let first = FirstPiece { object: read.request.object, asked: read.started, arrived: self.cx.now };
+            self.registries.sample_start(&read.request.origin, first);
+        }
         let (object, is_last) = (read.request.object, read.request.pieces.is_empty());
         skipped.chain([piece]).for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
         self.downloads.wake(object);
@@ -350,7 +356,12 @@ impl Scheduler {
             ReadEnd::Finished => {}
             ReadEnd::RangesIgnored => self.registries.ignored_range(origin, now),
             ReadEnd::RateLimited(wait) => self.registries.back_off(origin, wait, now),
-            ReadEnd::Failed | ReadEnd::TimedOut => self.registries.back_off(origin, backoff(1), now),
+            ReadEnd::Failed => self.registries.back_off(origin, backoff(1), now),
+            ReadEnd::TimedOut => {
+                self.registries.back_off(origin, backoff(1), now);
+                // This node's route may be the cause, so a waiting peer has the next try.
+                self.registries.mark_out_of_reach(origin, now);
+            }
             // That concerns this blob only, and a peer's size may be the cause.
             ReadEnd::Invalid => {
                 if let BlobSize::Requested(_) = blob.size {

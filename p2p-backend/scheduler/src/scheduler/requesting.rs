@@ -380,6 +380,7 @@ impl Scheduler {
             self.checks.run_deferred(&mut self.cx, at.object, true);
         }
         self.peers.health.delivered(scope.peer, self.cx.now);
+        self.sample_start(id, at);
         self.has_other_readers(id, scope, at.mask());
         self.settle(id, at);
         self.complete_piece(Some(id), at);
