@@ -133,7 +133,7 @@ impl World<'_> {
                 }
                 Some(Sickness::Disk) => self.nodes[number].full = true,
                 Some(Sickness::SlowRoute(megabits)) => {
-                    _ = self.slow_routes.insert(number, Link::new(megabits * MEGABIT))
+                    self.slow_routes.insert(number, Link::new(megabits * MEGABIT));
                 }
                 None | Some(Sickness::NoRoute | Sickness::StuckRoute) => {}
             }

@@ -18,6 +18,8 @@ pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
 const MAX_REGISTRIES: usize = 1024;
 /// How long a node that could not connect leaves a registry to its peers.
 const OUT_OF_REACH: Duration = Duration::from_secs(20);
+/// How long a node whose read has timed out avoids reading for peers, even if it can connect.
+const STUCK: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long after a backoff the registry's readers may still be behind.
 const RECOVERY: Duration = Duration::from_secs(3);
@@ -51,6 +53,8 @@ struct Registry {
     unranged_until: Time,
     /// This node cannot connect to it, although peers may.
     out_of_reach_until: Time,
+    /// A read has timed out, and no bytes have come since.
+    stuck_until: Time,
     /// What a piece takes in this node's own reads; zero until that is measured.
     piece_time: Duration,
     /// When the last of those pieces began and ended.
@@ -180,6 +184,19 @@ impl Registries {
 
     pub(crate) fn is_out_of_reach(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| registry.out_of_reach_until > now)
+    }
+
+    pub(crate) fn timed_out(&mut self, origin: &Origin, now: Time) {
+        self.mark_out_of_reach(origin, now);
+        self.entry(origin).stuck_until = now + STUCK;
+    }
+
+    pub(crate) fn has_sent_bytes(&mut self, origin: &Origin) {
+        self.entry(origin).stuck_until = Time::default();
+    }
+
+    pub(crate) fn is_stuck(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| registry.stuck_until > now)
     }
 
     pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {

@@ -114,7 +114,9 @@ impl Scheduler {
     }
 
     fn is_unfit(&self, object: Object) -> bool {
-        self.unfit_until > self.cx.now || self.registries.is_out_of_reach(self.catalog.origin(object), self.cx.now)
+        let now = self.cx.now;
+        let origin = self.catalog.origin(object);
+        self.unfit_until > now || self.registries.is_out_of_reach(origin, now) || self.registries.is_stuck(origin, now)
     }
 
     /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.

@@ -212,6 +212,7 @@ impl Scheduler {
         }
         if are_first && read.request.upstream == Upstream::Registry {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
+            self.registries.has_sent_bytes(&read.request.origin);
         }
         let Some(download) = self.downloads.get_mut(at) else { return };
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
@@ -360,7 +361,7 @@ impl Scheduler {
             ReadEnd::TimedOut => {
                 self.registries.back_off(origin, backoff(1), now);
                 // This node's route may be the cause, so a waiting peer has the next try.
-                self.registries.mark_out_of_reach(origin, now);
+                self.registries.timed_out(origin, now);
             }
             // That concerns this blob only, and a peer's size may be the cause.
             ReadEnd::Invalid => {

@@ -96,6 +96,20 @@ fn home_without_disk_or_route_leases() {
 }
 
 #[test]
+fn home_whose_read_has_timed_out_leases_although_it_can_connect() {
+    let mut scheduler = settled(3);
+    let request = able_reader(ranked(&scheduler, 0).0);
+    let reading = reading(&scheduler.step(at(START), asked(other(1), 1, request.clone())));
+    let commands = scheduler.step(at(START + 1), Event::ReadEnded { reading, end: ReadEnd::TimedOut });
+    assert!(only_leases(&commands), "{commands:?}");
+
+    scheduler.can_connect(&ORIGIN.into());
+    until(&mut scheduler, at(START + 30_000));
+    let commands = scheduler.step(at(START + 30_000), asked(other(1), 2, request));
+    assert!(only_leases(&commands), "{commands:?}");
+}
+
+#[test]
 fn sick_home_reads_for_sick_peers() {
     let mut scheduler = settled(3);
     scheduler.cannot_store(at(START));
