@@ -6,7 +6,7 @@
 mod history;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::channel::mpsc;
@@ -51,7 +51,7 @@ pub(super) struct Probes {
     growing: Mutex<HashMap<(String, String), (Instant, Probe)>>,
     /// By the key of the bootstrap's active snapshot.
     running: Mutex<HashMap<String, Probe>>,
-    history: Mutex<History>,
+    history: Arc<Mutex<History>>,
     pools: Pools,
 }
 
@@ -126,6 +126,15 @@ impl Probe {
         }
     }
 
+    /// Goes on after its pull has passed, so that the next one waits if the repository can no longer be read.
+    async fn note_late_refusal(self, history: Arc<Mutex<History>>) {
+        let mut findings = self.findings.subscribe();
+        if findings.wait_for(Findings::is_settled).await.is_ok_and(|findings| !findings.refusals(false).is_empty()) {
+            lock(&history).note(&self.image, false);
+            tracing::warn!(image = %self.image, "nydusd cannot read an image that was just pulled: remove it and pull it again");
+        }
+    }
+
     async fn settle(&self, limit: Duration) {
         let mut findings = self.findings.subscribe();
         let is_news = |findings: &Findings| findings.is_settled() || findings.is_suspect;
@@ -162,6 +171,9 @@ impl Probes {
         let refusals = findings.refusals(probe.began.elapsed() >= limit);
         if !refusals.is_empty() || (probe.wait != Wait::BrieflyAtCommit && findings.remote > 0) {
             lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
+        } else if !findings.is_settled() {
+            drop(findings);
+            tokio::spawn(probe.note_late_refusal(self.history.clone()));
         }
         refusals
     }

@@ -98,22 +98,6 @@ pub(crate) async fn unpack_as(
     namespace: &str,
     extra: &[(&str, &str)],
 ) -> (String, HashMap<String, String>) {
-    let (parent, boot) = skip_data_layers(fixture, namespace, extra).await;
-    let key = format!("{namespace}/extract");
-    let mounts = fixture.prepare(&key, &parent, boot.clone()).await.expect("prepared");
-    let at = mounted(&mounts);
-    fs::create_dir(at.path().join("image")).expect("made");
-    fs::copy(golden.image().join("bootstrap"), at.path().join("image/image.boot")).expect("copied");
-    drop(at);
-    (key, boot)
-}
-
-/// The same up to the Prepare of the bootstrap; returns its parent and labels.
-pub(crate) async fn skip_data_layers(
-    fixture: &mut Fixture,
-    namespace: &str,
-    extra: &[(&str, &str)],
-) -> (String, HashMap<String, String>) {
     let mut parent = String::new();
     for (number, blob) in LAYERS.iter().enumerate() {
         let target = format!("sha256:chain{number}");
@@ -131,7 +115,13 @@ pub(crate) async fn skip_data_layers(
     }
     let mut boot = labels(&[(TARGET, "sha256:top"), ("containerd.io/snapshot/nydus-bootstrap", "true")]);
     boot.extend(labels(extra));
-    (parent, boot)
+    let key = format!("{namespace}/extract");
+    let mounts = fixture.prepare(&key, &parent, boot.clone()).await.expect("prepared");
+    let at = mounted(&mounts);
+    fs::create_dir(at.path().join("image")).expect("made");
+    fs::copy(golden.image().join("bootstrap"), at.path().join("image/image.boot")).expect("copied");
+    drop(at);
+    (key, boot)
 }
 
 /// Starts a snapshotter for the golden image, or skips the test.

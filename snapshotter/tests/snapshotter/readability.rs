@@ -123,3 +123,36 @@ async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
     let (outcome, ()) = tokio::join!(fixture.commit("top", &key, labels), deny_late);
     assert!(outcome.expect_err("nydusd is denied").message().contains("403"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "its probe must end within 2 s"]
+async fn refusal_that_comes_too_late_fails_the_next_pull() {
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
+    let registry = MockRegistry::with_files("app", &golden.blobs()).expect("read");
+    let backend = json!({"type": "registry", "config": {"scheme": "http"}});
+    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
+    let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
+    assert_eq!(pull(fixture, &golden, &registry.host).await, None);
+
+    let image = format!("{}/app:2", registry.host);
+    let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
+    registry.set(Mode::Stall);
+    let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
+    fixture.commit("slow", &key, labels).await.expect("silence refuses nothing");
+    registry.set(Mode::Status(403));
+    wait::until_async("the warning", async || fixture.log().contains("was just pulled")).await.expect("logged");
+
+    registry.set(Mode::Stall);
+    let deny_late = async {
+        // Longer than the brief wait.
+        tokio::time::sleep(std::time::Duration::from_millis(800)).await;
+        registry.set(Mode::Status(403));
+    };
+    let pull_again = async {
+        let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
+        fixture.commit("top", &key, labels).await
+    };
+    let (outcome, ()) = tokio::join!(pull_again, deny_late);
+    assert!(outcome.expect_err("nydusd is denied").message().contains("403"));
+}
