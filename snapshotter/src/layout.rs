@@ -3,7 +3,9 @@
 //! ```text
 //! root/ metadata.redb                          the snapshot database
 //!       snapshots/<id>/{fs,work}               upper and work directories
-//!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store; a data layer's downloaded blobs
+//!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
+//!       snapshots/<id>/downloads/              the blobs of a lazy layer that was downloaded after all
+//!       unfinished/                            a mark for each image name whose download has not ended
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
@@ -89,9 +91,19 @@ impl Layout {
         self.snapshot(id).join("fs")
     }
 
-    /// The whole blobs that a snapshot holds.
+    /// A snapshot's hard links into containerd's content store.
     pub(crate) fn blobs(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("blobs")
+    }
+
+    /// The blobs that were downloaded for a snapshot. Unlike [`Self::blobs`], a registry has granted each.
+    pub(crate) fn downloads(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("downloads")
+    }
+
+    /// The marks of the images whose download has not ended.
+    pub(crate) fn unfinished(&self) -> PathBuf {
+        self.root().join("unfinished")
     }
 
     /// The overlayfs work directory of a snapshot.

@@ -164,8 +164,6 @@ impl Snapshots {
                 return Err(self.supply(target, key, parent, labels, skipped).await);
             }
         }
-        let is_downloaded = self.download_unless_renewable(&labels, &ancestors).await?;
-        let probe = probe.filter(|_| !is_downloaded);
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
         }
@@ -247,13 +245,18 @@ impl Snapshots {
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let refusals = self.inner.probes.conclude(&key).await;
-        let record = self
+        let (record, mounts_ahead) = self
             .blocking(move |inner| {
-                inner.refuse_unreadable(&key, &refusals).and_then(|()| inner.meta.commit(&name, &key, &labels))
+                inner.refuse_unreadable(&key, &refusals)?;
+                let record = inner.meta.commit(&name, &key, &labels)?;
+                // An image that is about to be downloaded is mounted from its files.
+                let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
+                    && !labels::reference(&record.labels).is_some_and(|image| inner.daemons.may_lose_access(&image));
+                Ok((record, mounts_ahead))
             })
             .await?;
         self.inner.daemons.containers_changed();
-        if labels::content(&record.labels) == Content::Bootstrap {
+        if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
         }
         if let Some(plain) = self.inner.plain.get() {
@@ -368,6 +371,8 @@ impl Snapshots {
         };
         if let Some(blob) = labels::data_blob(&record.labels) {
             usage += self.blocking(move |inner| Ok(inner.cache.usage(&blob))).await?;
+        }
+        if labels::content(&record.labels) != Content::Files {
             usage += self.blocking(move |inner| downloaded_usage(&inner.layout, &record)).await?;
         }
         Ok(usage)

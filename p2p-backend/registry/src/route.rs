@@ -348,7 +348,6 @@ impl Route {
 
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
-    #[deprecated = "use `size` and `read`, or `Client::blob`"]
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
         match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true).await? {
             (SourceResponse::Whole(stream), source, from_mirror) => {

@@ -242,7 +242,6 @@ async fn ignored_range_is_reported() {
 }
 
 #[tokio::test]
-#[expect(deprecated, reason = "covers the released interface")]
 async fn whole_blob_streams_from_every_backend() {
     let origin = Server::start(|_| Reply::new(200).body(sample(3_000_000))).await;
     let mirror = Server::start(|_| Reply::new(502)).await;

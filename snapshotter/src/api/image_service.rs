@@ -13,7 +13,7 @@ use nydus_registry::registry::Reference;
 use prost::Message;
 use tonic::body::BoxBody;
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::codegen::{Body as _, BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
 use tonic::transport::{Body, Channel, Endpoint, Uri};
@@ -23,9 +23,12 @@ use super::image_sizes::{self, ImageSizes};
 use crate::auth::keychain::Keychain;
 use crate::labels::PullSecret;
 use crate::snapshots::Snapshots;
+use crate::status::SnapshotError;
 
 /// In bytes. A pull request has a few kilobytes.
 const MAX_REQUEST: usize = 1 << 20;
+/// The bytes before a gRPC message: the compression flag and the length.
+const PREFIX: usize = 5;
 
 #[derive(Clone, PartialEq, Message)]
 struct PullImage {
@@ -33,6 +36,12 @@ struct PullImage {
     image: Option<ImageSpec>,
     #[prost(message, optional, tag = "2")]
     auth: Option<Auth>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ImageStatus {
+    #[prost(message, optional, tag = "1")]
+    image: Option<ImageSpec>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -80,7 +89,7 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
         Self { containerd, keychain, sizes: None, snapshots: None }
     }
 
-    /// Repeats a pull that has failed because `snapshots` was still downloading the image.
+    /// Ends a pull only when `snapshots` has downloaded what nydusd could not read later.
     pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
         Self { snapshots: Some(snapshots.clone()), ..self }
     }
@@ -119,16 +128,34 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
 }
 
 async fn correct_sizes(response: Response<BoxBody>, sizes: &ImageSizes) -> Result<Response<BoxBody>, Status> {
-    // An error has no body.
-    if response.headers().contains_key("grpc-status") {
+    if is_error(&response) {
         return Ok(response);
     }
     let ((parts, mut body), mut bytes) = (response.into_parts(), Vec::new());
     while let Some(chunk) = body.data().await {
         bytes.extend_from_slice(&chunk?);
     }
-    let (trailers, (mut sender, corrected)) = (body.trailers().await?.unwrap_or_default(), Body::channel());
+    let trailers = body.trailers().await?.unwrap_or_default();
     let bytes = image_sizes::correct(&bytes, &sizes.last()).unwrap_or(bytes);
+    Ok(Response::from_parts(parts, body_of(bytes, trailers)))
+}
+
+/// Only an error, which has no body, has its status among the headers.
+fn is_error(response: &Response<BoxBody>) -> bool {
+    response.headers().contains_key("grpc-status")
+}
+
+/// The status of an absent image is an empty message.
+fn absent_image() -> Response<BoxBody> {
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", HeaderValue::from_static("0"));
+    let mut response = Response::new(body_of(vec![0; PREFIX], trailers));
+    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    response
+}
+
+fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
+    let (mut sender, body) = Body::channel();
     tokio::spawn(async move {
         if let Err(error) =
             async { sender.send_data(bytes.into()).await.and(sender.send_trailers(trailers).await) }.await
@@ -136,7 +163,7 @@ async fn correct_sizes(response: Response<BoxBody>, sizes: &ImageSizes) -> Resul
             tracing::debug!(%error, "the caller of the image service is gone");
         }
     });
-    Ok(Response::from_parts(parts, boxed(corrected)))
+    boxed(body)
 }
 
 async fn forward(
@@ -153,24 +180,45 @@ async fn forward(
             return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
-    let image = if parts.uri.path().ends_with("/PullImage") { capture_secret(keychain, &bytes) } else { None };
-    let response = send(&mut channel, &parts, bytes.clone()).await?;
-    // Only an error has its status among the headers.
-    if response.headers().contains_key("grpc-status")
-        && let Some((snapshots, image)) = snapshots.zip(image)
-        && snapshots.finish_downloads(&image).await
-    {
-        return send(&mut channel, &parts, bytes).await;
+    let pulled = if parts.uri.path().ends_with("/PullImage") { capture_secret(keychain, &bytes) } else { None };
+    let inspected = if parts.uri.path().ends_with("/ImageStatus") { inspected_image(&bytes) } else { None };
+    let sending = send(&mut channel, parts, bytes);
+    let Some(snapshots) = snapshots else { return sending.await };
+    if let Some(image) = pulled {
+        return pull(&snapshots, &image, sending).await;
     }
+    let response = sending.await?;
+    match inspected {
+        Some(image) if snapshots.is_unfinished(&image).await.map_err(failure)? => Ok(absent_image()),
+        _ => Ok(response),
+    }
+}
+
+async fn pull(
+    snapshots: &Snapshots,
+    image: &Reference,
+    by_containerd: impl Future<Output = Result<Response<BoxBody>, Status>>,
+) -> Result<Response<BoxBody>, Status> {
+    let is_at_risk = snapshots.begin_pull(image).await.map_err(failure)?;
+    let response = by_containerd.await?;
+    if is_error(&response) {
+        return Ok(response);
+    }
+    if is_at_risk {
+        snapshots.download_unless_renewable(image).await.map_err(failure)?;
+    }
+    snapshots.mark_finished(image).await.map_err(failure)?;
     Ok(response)
 }
 
-async fn send(channel: &mut Channel, parts: &Parts, message: Vec<u8>) -> Result<Response<BoxBody>, Status> {
-    let mut request = Request::new(boxed(Body::from(message)));
-    *request.method_mut() = parts.method.clone();
-    *request.uri_mut() = parts.uri.clone();
-    *request.version_mut() = parts.version;
-    *request.headers_mut() = parts.headers.clone();
+fn failure(error: SnapshotError) -> Status {
+    let error = error.full_text();
+    tracing::warn!(error, "a call of the image service has failed");
+    Status::unknown(error)
+}
+
+async fn send(channel: &mut Channel, parts: Parts, message: Vec<u8>) -> Result<Response<BoxBody>, Status> {
+    let request = Request::from_parts(parts, boxed(Body::from(message)));
     let failed = |error: tonic::transport::Error| {
         let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
         let key = "remote.auth.image_service_address";
@@ -184,11 +232,18 @@ fn boxed(body: Body) -> BoxBody {
     body.map_err(|error| Status::from_error(Box::new(error))).boxed_unsync()
 }
 
+fn decode<M: Message + Default>(frame: &[u8]) -> Option<M> {
+    let Some(([0, ..], message)) = frame.split_at_checked(PREFIX) else { return None };
+    M::decode(message).ok()
+}
+
+fn inspected_image(frame: &[u8]) -> Option<Reference> {
+    decode::<ImageStatus>(frame)?.image?.image.parse().ok()
+}
+
 /// Stores the credential of a pull in the keychain, and returns its image.
 fn capture_secret(keychain: &Keychain, frame: &[u8]) -> Option<Reference> {
-    // A gRPC message has a five-byte prefix: the compression flag and the length.
-    let Some(([0, ..], message)) = frame.split_at_checked(5) else { return None };
-    let PullImage { image, auth } = PullImage::decode(message).ok()?;
+    let PullImage { image, auth } = decode(frame)?;
     let reference = image?.image.parse().ok()?;
     if let Some(secret) = auth.and_then(secret) {
         tracing::debug!(image = %reference, "pull secret received from kubelet");

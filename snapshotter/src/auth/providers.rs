@@ -131,6 +131,12 @@ impl Providers {
         }
     }
 
+    /// Whether a provider of `image` takes a service account's token.
+    #[doc(hidden)]
+    pub fn takes_token(&self, image: &Reference) -> bool {
+        self.unrenewable().contains(image)
+    }
+
     /// Describes each provider, or says why it cannot run.
     pub fn check(&self) -> Vec<Result<String, ProvidersError>> {
         let Configuration { providers, problems } = Configuration::read(&self.config);

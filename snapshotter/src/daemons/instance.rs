@@ -69,14 +69,14 @@ impl Inner {
         }
         let file = self.layout.image_config(&daemon.name, image);
         let meta = self.meta.clone();
-        let parent = record.parent.clone();
+        let record = record.clone();
         let daemon = daemon.name.clone();
         let work = tokio::task::spawn_blocking(move || -> Result<Prepared, ServeError> {
             let found = bootstrap::find(&layout.upper(image))?;
             let (template, labels) = if no_reference {
                 sources::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
             } else if let Some(blobs) = &found.blobs {
-                (sources::prefer_downloaded(template, &meta, &layout, &parent, blobs)?, labels)
+                (sources::prefer_downloaded(template, &meta, &layout, &record, blobs)?, labels)
             } else {
                 (template, labels)
             };

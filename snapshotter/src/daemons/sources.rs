@@ -158,7 +158,7 @@ impl Daemons {
 }
 
 impl Inner {
-    /// Returns the backend sections of an image's other sources, the local one first.
+    /// Returns the backend sections of an image's other sources, the local ones first.
     pub(super) async fn alternatives(self: &Arc<Self>, record: Record) -> Result<Vec<Value>> {
         if !self.template.backend_type().is_some_and(BackendKind::is_remote) {
             return Ok(Vec::new());
@@ -166,6 +166,9 @@ impl Inner {
         self.repositories.refresh().await;
         self.blocking(move |inner| {
             let mut sections = Vec::new();
+            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::downloaded(&inner.meta, &inner.layout, &record)? {
+                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
+            }
             let mut equivalents = inner.equivalents(&record)?;
             sections.extend(inner.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
             let mounted = inner
@@ -361,20 +364,22 @@ pub(super) fn resolve_source(
     Ok((template, repository.into_labels()))
 }
 
-/// Returns the template with a local backend if the data layers from `parent` down hold all `blobs`, and else unchanged.
+/// Returns the template with a local backend if all `blobs` of the image were downloaded, and else unchanged.
 pub(super) fn prefer_downloaded(
     template: Template,
     meta: &Meta,
     layout: &Layout,
-    parent: &str,
+    image: &Record,
     blobs: &[String],
 ) -> Result<Template, ServeError> {
-    let layers = meta.ancestors(parent)?.into_iter().filter(|(layer, _)| layer.content == Content::Data);
-    let directories = Vec::from_iter(layers.map(|(layer, _)| layout.blobs(layer.id)).filter(|path| path.is_dir()));
-    let has_all = blobs.iter().all(|blob| directories.iter().any(|directory| directory.join(blob).is_file()));
-    let names = Vec::from_iter(directories.iter().map(|directory| directory.to_string_lossy()));
-    let Some((first, others)) = names.split_first().filter(|_| has_all) else { return Ok(template) };
-    Ok(template::with_local_backend(&template, json!({"dir": first, "alt_dirs": others}))?)
+    let has_all = |local: &LocalBlobs| blobs.iter().all(|blob| local.blobs.contains(blob));
+    let Some(local) = LocalBlobs::downloaded(meta, layout, image)?.filter(has_all) else { return Ok(template) };
+    // Chunk tables may be blobs of their own. The mount reports a damaged bootstrap.
+    let has_tables = |outline: bootstrap::Outline| outline.layers.iter().all(|table| local.blobs.contains(table));
+    if !bootstrap::Outline::read(&layout.upper(image.id)).is_ok_and(has_tables) {
+        return Ok(template);
+    }
+    Ok(template::with_local_backend(&template, local.table)?)
 }
 
 /// The blobs of an image that are on this node.
@@ -385,6 +390,22 @@ struct LocalBlobs {
 }
 
 impl LocalBlobs {
+    /// Finds the blobs that were downloaded into the layers of an image.
+    fn downloaded(meta: &Meta, layout: &Layout, image: &Record) -> Result<Option<Self>> {
+        let layers = meta.ancestors(&image.parent)?.into_iter().map(|(layer, _)| layer.id).chain([image.id]);
+        let mut directories = Vec::new();
+        let mut blobs = Vec::new();
+        for directory in layers.map(|layer| layout.downloads(layer)).filter(|path| path.is_dir()) {
+            let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+            let entries = entries.map_err(SnapshotError::io("listing", &directory))?;
+            blobs.extend(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()));
+            directories.push(directory.to_string_lossy().into_owned());
+        }
+        Ok(directories
+            .split_first()
+            .map(|(first, others)| Self { table: json!({"dir": first, "alt_dirs": others}), blobs }))
+    }
+
     /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's snapshot: containerd
     /// deletes them with the image's name, even under a running container.
     fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {

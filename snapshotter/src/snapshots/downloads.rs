@@ -1,212 +1,240 @@
-//! Downloads the blobs of a Nydus image during its pull, if the password of that cannot be renewed.
+//! Downloads the lazy data of an image if the password of its pull cannot be renewed.
 //!
-//! Each blob is kept in the snapshot of its data layer, where nothing evicts it. While a Prepare is open, containerd's garbage collection
-//! waits, and every other start waits for that. So a long download fails the Prepare and goes on, and the image service repeats the pull.
+//! The image service does so between containerd's answer and its own: containerd reuses snapshots without a call, and an open Prepare
+//! would hold up other starts. Each blob is kept in the snapshot of its layer, where nothing evicts it.
 
-use std::collections::HashMap;
+mod unfinished;
+
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
 
-use anyhow::ensure;
-use futures::future::{BoxFuture, Shared, join_all, try_join_all};
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use anyhow::{Context as _, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
 use nydus_rafs::{BlobId, Sha256};
 use nydus_registry::registry::Reference;
-use nydus_registry::{Avoid, Route, RouteOptions, Urgency};
-use tokio::sync::Semaphore;
+use nydus_registry::{Avoid, Route, RouteOptions, SourceError, Urgency};
+use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::task::spawn_blocking;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::estargz::TempBootstrap;
 use super::readability::ORIGINAL_LAYER;
-use super::{Inner, Result, Snapshots};
+use super::{Inner, Result, Snapshots, plain};
+use crate::daemons::bootstrap;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
-use crate::meta::Record;
-use crate::repositories::name_of;
+use crate::meta::{Kind, Record};
+use crate::repositories::{Description, ScannedImage, chain_id, name_of};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 
-const PREPARE_WAIT: Duration = Duration::from_secs(3);
-/// How long a result waits for the next pull. kubelet backs off for five minutes at most.
-const UNCLAIMED: Duration = Duration::from_secs(600);
+const CRI_NAMESPACE: &str = "k8s.io";
 /// containerd's default for a pull.
 const CONCURRENT_BLOBS: usize = 3;
 const CONCURRENT_READS: usize = 2;
 const READ: u64 = 4 << 20;
+const WRITE: usize = 1 << 20;
 const REASON: &str = "only kubelet can renew this image's password (tokenAttributes), so it is downloaded whole";
 
-/// Gives the temporary directory that has the blob, or the cause of the failure.
-type Download = Shared<BoxFuture<'static, std::result::Result<Arc<TempBootstrap>, String>>>;
+type Turn = tokio::sync::Mutex<()>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Downloads {
-    /// Those whose result no pull has taken yet, by repository and blob.
-    open: Mutex<HashMap<(String, String), Download>>,
-    slots: Semaphore,
+    /// By the file that is being downloaded.
+    turns: Mutex<HashMap<PathBuf, Weak<Turn>>>,
+    marking: Turn,
 }
 
-impl Default for Downloads {
-    fn default() -> Self {
-        Self { open: Mutex::default(), slots: Semaphore::new(CONCURRENT_BLOBS) }
+impl Downloads {
+    fn turn(&self, file: &Path) -> Arc<Turn> {
+        let mut turns = lock(&self.turns);
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(file).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(file.to_owned(), Arc::downgrade(&turn));
+        turn
     }
 }
 
-/// A blob that the snapshot of a data layer lacks.
-struct Absent {
+/// A blob of an image, and the snapshot that is to keep it.
+struct Needed {
     snapshot: u64,
     blob: String,
 }
 
 impl Snapshots {
-    /// Fills the data layers below the bootstrap with these `labels`, unless nydusd can read them later. Returns whether it has.
-    pub(super) async fn download_unless_renewable(&self, labels: &Labels, ancestors: &[Record]) -> Result<bool> {
-        let is_bootstrap = labels::content(labels) == Content::Bootstrap && labels.contains_key(labels::TARGET);
-        let Some(image) = labels::reference(labels).filter(|_| is_bootstrap) else { return Ok(false) };
-        let ancestors = ancestors.to_vec();
-        let absent = self.blocking(move |inner| Ok(inner.absent_blobs(&ancestors))).await?;
-        let Some(first) = absent.first() else { return Ok(false) };
-        if !self.inner.daemons.loses_access(labels, &first.blob).await {
-            return Ok(false);
+    /// Precedes a pull by kubelet. Returns whether [`Self::download_unless_renewable`] must follow it.
+    pub(crate) async fn begin_pull(&self, image: &Reference) -> Result<bool> {
+        let owned = image.clone();
+        let is_at_risk = self.blocking(move |inner| Ok(inner.daemons.may_lose_access(&owned))).await?;
+        if is_at_risk {
+            self.mark_unfinished(image).await?;
         }
-        let failed = |why: String| {
+        Ok(is_at_risk)
+    }
+
+    /// Makes all data of an image that containerd has pulled local, unless nydusd can read it later. Stops when it is dropped.
+    pub(crate) async fn download_unless_renewable(&self, image: &Reference) -> Result<()> {
+        self.download_image(image).await.map_err(|error| {
+            let why = text::report(&*error);
             SnapshotError::Image(format!(
                 "{REASON}, which has failed: {why}; mend that, or let the node's own identity read the image"
             ))
-        };
-        let route = self.inner.daemons.route_for_pull(labels, RouteOptions::default()).await;
-        let route = route.map_err(|error| failed(text::report(&*error)))?;
-        let repository = name_of(&image);
-        let downloads = Vec::from_iter(absent.iter().map(|absent| self.download(&route, &repository, &absent.blob)));
-        let Ok(outcome) = tokio::time::timeout(PREPARE_WAIT, try_join_all(downloads)).await else {
-            return Err(SnapshotError::Image(format!("{REASON}, which goes on in the background: pull it again")));
-        };
-        // Also after a failure, which may be a full disk.
-        let taken =
-            Vec::from_iter(absent.iter().filter_map(|absent| {
-                lock(&self.inner.downloads.open).remove(&(repository.clone(), absent.blob.clone()))
-            }));
-        let directories = outcome.map_err(failed)?;
-        self.blocking(move |inner| {
-            drop(taken);
-            absent.iter().zip(directories).try_for_each(|(absent, directory)| inner.keep_blob(absent, directory.path()))
         })
-        .await?;
-        tracing::info!(%image, "{REASON}");
-        Ok(true)
     }
 
-    /// Waits for the downloads that a failed pull of `image` has left. Returns whether there were any.
-    pub(crate) async fn finish_downloads(&self, image: &Reference) -> bool {
-        let repository = name_of(image);
-        let mut open = lock(&self.inner.downloads.open).clone();
-        open.retain(|(of, _), _| *of == repository);
-        !join_all(open.into_values()).await.is_empty()
-    }
-
-    /// Starts a download, or joins it.
-    fn download(&self, route: &Route, repository: &str, blob: &str) -> Download {
-        let key = (repository.to_owned(), blob.to_owned());
-        let mut open = lock(&self.inner.downloads.open);
-        if let Some(running) = open.get(&key) {
-            return running.clone();
+    async fn download_image(&self, image: &Reference) -> anyhow::Result<()> {
+        let images = self.listed_images().await?;
+        let is_pulled =
+            |other: &&ScannedImage| cri_name(other).is_some_and(|name| full_name(&name) == full_name(image));
+        let layers = images.iter().find(is_pulled).context("containerd does not list it")?.layers.clone();
+        let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else { return Ok(()) };
+        let tops = self.blocking(move |inner| inner.lazy_tops(&layers)).await?;
+        let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.to_string())]);
+        if tops.is_empty() || !self.inner.daemons.loses_access(&labels, &sample).await {
+            return Ok(());
         }
-        let fetching = self.inner.clone().fetch_blob(route.clone(), blob.to_owned());
-        let task = AbortOnDropHandle::new(tokio::spawn(fetching));
-        let download = async { task.await?.map(Arc::new) };
-        let download = download.map(|outcome| outcome.map_err(|error| text::report(&*error))).boxed().shared();
-        open.insert(key.clone(), download.clone());
-        tokio::spawn(self.inner.clone().expire_download(key));
-        download
+        tracing::info!(%image, "{REASON}");
+        let route = self.inner.daemons.route_for_pull(&labels, RouteOptions::default()).await?;
+        for top in tops {
+            if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&top.labels)) {
+                plain.complete(&top, None).await?;
+            }
+            let inner = self.inner.clone();
+            let record = top.clone();
+            let needed = spawn_blocking(move || inner.needed_blobs(&record)).await??;
+            let download = |needed| self.download_blob(&route, &top, needed);
+            futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await?;
+        }
+        Ok(())
+    }
+
+    async fn download_blob(
+        &self,
+        route: &Route,
+        top: &Record,
+        Needed { snapshot, blob }: Needed,
+    ) -> anyhow::Result<()> {
+        let id: BlobId = blob.parse()?;
+        let directory = self.inner.layout.downloads(snapshot);
+        let kept = directory.join(&blob);
+        let _turn = self.inner.downloads.turn(&kept).lock_owned().await;
+        if tokio::fs::try_exists(&kept).await.map_err(SnapshotError::io("inspecting", &kept))? {
+            return Ok(());
+        }
+        let scratch = TempBootstrap::new(&self.inner.layout.index())?;
+        let path = scratch.path().join(&blob);
+        let is_indexed = labels::content(&top.labels) == Content::Indexed;
+        match fetch(route, &id, &path).await {
+            // The snapshot was made for an image that has the same files in other blobs.
+            Err(error) if is_indexed && error.downcast_ref().is_some_and(SourceError::is_missing) => {
+                let others = self.inner.daemons.route(top, RouteOptions::default()).await?;
+                let fix = "it shares lazy layers with an image that cannot be read, so remove both from the node";
+                fetch(&others, &id, &path).await.context(fix)?;
+            }
+            fetched => fetched?,
+        }
+        let keep = move || {
+            private::create_dir(&directory)?;
+            fs::rename(path, directory.join(blob))?;
+            File::open(&directory)?.sync_all()
+        };
+        Ok(spawn_blocking(keep).await?.map_err(SnapshotError::io("creating", &kept))?)
+    }
+
+    async fn listed_images(&self) -> Result<Arc<[ScannedImage]>> {
+        // The listing has logged the cause.
+        self.inner.daemons.repositories().current_images().await.map_err(|_| {
+            SnapshotError::Unavailable("containerd does not list its images: check containerd.address".to_owned())
+        })
     }
 }
 
 impl Inner {
-    /// Blocks.
-    fn absent_blobs(&self, ancestors: &[Record]) -> Vec<Absent> {
-        let mut absent = Vec::new();
-        for layer in ancestors.iter().filter(|layer| labels::content(&layer.labels) == Content::Data) {
+    /// Returns the snapshots whose bootstraps are mounted for an image with these layers. Blocks.
+    fn lazy_tops(&self, layers: &[Description]) -> Result<Vec<Record>> {
+        let mut lazy: HashMap<String, Vec<Record>> = HashMap::new();
+        for (key, record) in self.meta.list()? {
+            if record.kind == Kind::Committed && labels::content(&record.labels).is_image() {
+                lazy.entry(chain_id(&key, &record).to_owned()).or_default().push(record);
+            }
+        }
+        let manifests = layers.chunk_by(|_, next| next.parent.is_some());
+        let tops = manifests.filter_map(|layers| layers.iter().rev().find_map(|layer| lazy.get(&layer.chain_id)));
+        Ok(tops.flatten().cloned().collect())
+    }
+
+    /// Returns all that nydusd reads for the bootstrap in `top`. Blocks.
+    fn needed_blobs(&self, top: &Record) -> anyhow::Result<Vec<Needed>> {
+        let listed = bootstrap::find(&self.layout.upper(top.id))?.blobs.context("its bootstrap is invalid")?;
+        let mut blobs = BTreeSet::from_iter(listed);
+        let is_converted = labels::content(&top.labels) == Content::Bootstrap
+            || (labels::is_skipped(&top.labels) && plain::detected(&self.layout, top)?.is_some());
+        if is_converted {
+            // Its chunk tables may be blobs of their own.
+            blobs.extend(self.daemons.outline(top.id).layers.iter().cloned());
+        }
+        let mut owners = HashMap::new();
+        for (_, layer) in self.meta.ancestors(&top.parent)? {
             let original = layer.labels.get(ORIGINAL_LAYER).and_then(|digest| labels::hex_of(digest));
-            for blob in labels::data_blob(&layer.labels).into_iter().chain(original) {
-                if !self.layout.blobs(layer.id).join(&blob).is_file() {
-                    absent.push(Absent { snapshot: layer.id, blob });
-                }
-            }
+            owners.extend(labels::data_blob(&layer.labels).into_iter().chain(original).map(|blob| (blob, layer.id)));
         }
-        absent
+        Ok(blobs.into_iter().map(|blob| Needed { snapshot: *owners.get(&blob).unwrap_or(&top.id), blob }).collect())
     }
+}
 
-    async fn fetch_blob(self: Arc<Self>, route: Route, blob: String) -> anyhow::Result<TempBootstrap> {
-        let _slot = self.downloads.slots.acquire().await?;
-        let directory = TempBootstrap::new(&self.layout.index())?;
-        let path = directory.path().join(&blob);
-        let id = blob.parse()?;
-        let is_intact =
-            copy(&route, &id, Avoid::Nothing, &path).await? || copy(&route, &id, Avoid::Mirrors, &path).await?;
-        ensure!(is_intact, "{} has sent a damaged copy of blob {blob}", route.place());
-        Ok(directory)
-    }
+fn cri_name(image: &ScannedImage) -> Option<Reference> {
+    image.name.parse().ok().filter(|_| image.target.namespace == CRI_NAMESPACE)
+}
 
-    /// Drops a download that has had its result for a whole period.
-    async fn expire_download(self: Arc<Self>, key: (String, String)) {
-        let mut had_ended = false;
-        loop {
-            tokio::time::sleep(UNCLAIMED).await;
-            let mut open = lock(&self.downloads.open);
-            let Some(download) = open.get(&key) else { return };
-            let has_ended = download.clone().now_or_never().is_some();
-            if had_ended && has_ended {
-                open.remove(&key);
-                return;
-            }
-            had_ended = has_ended;
-        }
-    }
-
-    /// Blocks.
-    fn keep_blob(&self, Absent { snapshot, blob }: &Absent, from: &Path) -> Result<()> {
-        let directory = self.layout.blobs(*snapshot);
-        let keep = || {
-            private::create_dir(&directory)?;
-            match fs::hard_link(from.join(blob), directory.join(blob)) {
-                // Another pull has the same layer.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                linked => linked?,
-            }
-            File::open(&directory)?.sync_all()
-        };
-        keep().map_err(SnapshotError::io("filling", &directory))
-    }
+/// As for containerd, a tag beside a digest does not count.
+fn full_name(image: &Reference) -> String {
+    format!("{} {}", name_of(image), image.target())
 }
 
 /// Returns what the downloaded blobs of a snapshot take. Blocks.
 pub(crate) fn downloaded_usage(layout: &Layout, record: &Record) -> Result<Usage> {
-    let directory = layout.blobs(record.id);
-    if labels::content(&record.labels) != Content::Data || !directory.is_dir() {
+    let directory = layout.downloads(record.id);
+    if !directory.is_dir() {
         return Ok(Usage::default());
     }
     usage::of(&directory).map_err(SnapshotError::io("measuring", &directory))
 }
 
+async fn fetch(route: &Route, blob: &BlobId, path: &Path) -> anyhow::Result<()> {
+    let is_intact = copy(route, blob, Avoid::Nothing, path).await? || copy(route, blob, Avoid::Mirrors, path).await?;
+    ensure!(is_intact, "{} has sent a damaged copy of blob {blob}", route.place());
+    Ok(())
+}
+
 /// Writes a blob to `path`, and returns whether it has its digest.
 async fn copy(route: &Route, blob: &BlobId, avoid: Avoid, path: &Path) -> anyhow::Result<bool> {
     let size = route.size(blob).await?;
-    let read = |start: u64| route.read_from(blob, start..size.min(start.saturating_add(READ)), Urgency::Demand, avoid);
-    let mut parts = futures::stream::iter((0..size).step_by(READ as usize)).map(read).buffered(CONCURRENT_READS);
-    let mut file = File::create(path).map_err(SnapshotError::io("creating", path))?;
+    let file = File::create(path).map_err(SnapshotError::io("creating", path))?;
+    let mut file = BufWriter::with_capacity(WRITE, tokio::fs::File::from_std(file));
     let mut hasher = Sha256::default();
-    while let Some(part) = parts.try_next().await? {
-        let write = move || {
-            hasher.update(&part.bytes);
-            file.write_all(&part.bytes).map(|()| (file, hasher))
-        };
-        (file, hasher) = spawn_blocking(write).await?.map_err(SnapshotError::io("writing", path))?;
+    let mut streamed = 0;
+    if avoid == Avoid::Nothing {
+        // One request, as containerd makes, outlasts a password that ends meanwhile.
+        let mut stream = route.stream(blob, Urgency::Demand).await?;
+        let note = |error: &SourceError| tracing::info!(%blob, %error, "a broken download goes on in ranges");
+        while streamed < size
+            && let Ok(Some(bytes)) = stream.next().await.inspect_err(note)
+        {
+            streamed += bytes.len() as u64;
+            hasher.update(&bytes);
+            file.write_all(&bytes).await.map_err(SnapshotError::io("writing", path))?;
+        }
     }
-    spawn_blocking(move || file.sync_all()).await?.map_err(SnapshotError::io("writing", path))?;
+    let read = |start: u64| route.read_from(blob, start..size.min(start.saturating_add(READ)), Urgency::Demand, avoid);
+    let mut parts = futures::stream::iter((streamed..size).step_by(READ as usize)).map(read).buffered(CONCURRENT_READS);
+    while let Some(part) = parts.try_next().await? {
+        hasher.update(&part.bytes);
+        file.write_all(&part.bytes).await.map_err(SnapshotError::io("writing", path))?;
+    }
+    file.flush().await.map_err(SnapshotError::io("writing", path))?;
+    file.get_ref().sync_all().await.map_err(SnapshotError::io("writing", path))?;
     Ok(Some(hasher.finish()) == blob.digest())
 }

@@ -5,12 +5,11 @@ use std::io::Read as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::time::Duration;
 
-use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use serde_json::json;
 
 use crate::fixture::{self, Fixture, Mounted, labels, mounted};
-use crate::golden::{Golden, pull_as, skip_data_layers};
+use crate::golden::{Golden, pull_as};
 use crate::renewal::{Registry, blocking, files, password};
 
 /// An image that was pulled with the first password, on a node with a provider that fails and one that works.
@@ -225,43 +224,4 @@ async fn slow_provider_is_waited_for_where_the_registry_hides_blobs() {
     node.registry.0.hide_private_content();
     node.rotate(&format!("sleep 22; echo {}", password(2)));
     node.read_all().await;
-}
-
-/// Starts a node whose provider takes a service account's token, and gives the password with this number without one.
-async fn with_token_attributes(number: usize) -> Option<(Fixture, Registry, Golden)> {
-    let (fixture, registry, golden) = Node::empty().await?;
-    provide(&fixture, &registry, &format!("echo {}", password(number)));
-    let path = fixture.dir.path().join("providers.json");
-    let config = fs::read_to_string(&path).expect("read");
-    fs::write(path, config.replace(r#""name":"#, r#""tokenAttributes":{},"name":"#)).expect("written");
-    Some((fixture, registry, golden))
-}
-
-fn pulled_with<'a>(image: &'a str, password: &'a str) -> [(&'a str, &'a str); 3] {
-    [
-        ("containerd.io/snapshot/cri.image-ref", image),
-        ("containerd.io/snapshot/pullusername", "puller"),
-        ("containerd.io/snapshot/pullsecret", password),
-    ]
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pull_of_a_service_account_fails_unless_it_gets_every_byte() {
-    let Some((mut fixture, registry, _golden)) = with_token_attributes(9).await else { return };
-    let (parent, boot) = skip_data_layers(&mut fixture, "one", &pulled_with(&registry.image(), &password(1))).await;
-    registry.0.set(Mode::Corrupt);
-    let refusal = loop {
-        let refusal = fixture.prepare("extract", &parent, boot.clone()).await.expect_err("it is damaged");
-        if !refusal.message().contains("pull it again") {
-            break refusal;
-        }
-    };
-    assert!(refusal.message().contains("damaged") && refusal.message().contains("own identity"), "{refusal}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn image_that_the_node_may_read_stays_lazy_despite_token_attributes() {
-    let Some((mut fixture, registry, golden)) = with_token_attributes(1).await else { return };
-    pull_as(&mut fixture, &golden, "one", &pulled_with(&registry.image(), &password(1))).await;
-    assert!(!fixture.root().join("snapshots/1/blobs").exists());
 }

@@ -362,6 +362,13 @@ impl Cri {
         Ok(found.with_context(|| format!("{image} is not listed"))?.size)
     }
 
+    /// Whether kubelet would start a pod of `image` without a pull.
+    pub async fn has_image(&self, image: &str) -> Result<bool> {
+        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };
+        let status: message::Images = self.call("ImageService", "ImageStatus", request).await?;
+        Ok(!status.images.is_empty())
+    }
+
     /// Removes an image.
     pub async fn remove_image(&self, image: &str) -> Result<()> {
         let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };

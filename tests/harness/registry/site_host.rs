@@ -23,9 +23,9 @@ pub struct Rules {
     pub account: Option<&'static str>,
     /// The status of all requests whose path has this text.
     pub fault: Option<(&'static str, u16)>,
-    /// The URL to which it redirects requests for ranges.
+    /// The URL to which it redirects Shoal's reads of blobs.
     pub redirect: Option<String>,
-    /// Requests for ranges wait while it is locked.
+    /// Shoal's reads of blobs wait while it is locked.
     pub gate: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -115,7 +115,7 @@ impl Server {
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
             return Ok(());
         }
-        if head.contains("\r\nrange: ") {
+        if is_own_read(&head) {
             drop(self.rules.gate.lock().await);
         }
         let head = head.replacen(&format!(" {}/", self.rules.root), " /v2/", 1);
@@ -143,7 +143,7 @@ impl Server {
             let challenge = format!("WWW-Authenticate: Bearer realm=\"{}/token\",service=\"site\"\r\n", self.url);
             return Ok(Some(response(401, &challenge, "")));
         }
-        if let Some(url) = redirect.as_ref().filter(|_| head.contains("\r\nrange: ")) {
+        if let Some(url) = redirect.as_ref().filter(|_| is_own_read(head)) {
             return Ok(Some(response(307, &format!("Location: {url}{path}\r\n"), "")));
         }
         match fault {
@@ -152,6 +152,10 @@ impl Server {
             _ => Ok(None),
         }
     }
+}
+
+fn is_own_read(head: &str) -> bool {
+    head.starts_with("GET ") && head.contains("/blobs/") && !head.contains("User-Agent: containerd/")
 }
 
 fn response(status: u16, headers: &str, body: &str) -> String {

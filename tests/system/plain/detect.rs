@@ -1,5 +1,6 @@
 //! Images that bring their own index.
 
+use nydus_tests::node::cri::Cri;
 use nydus_tests::process::nydusify;
 
 use super::*;
@@ -46,4 +47,30 @@ async fn image_whose_password_cannot_be_renewed_is_downloaded() -> Result<()> {
     node.cri().await?.pull(&format!("{}/app:both", site.link.host)).await?;
     ensure!(has(&node, &layers[0])?, "{}", node.snapshotter.log());
     await_log(&node, "its password cannot be renewed", 1)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skipped_layers_are_downloaded_for_a_password_that_cannot_be_renewed() -> Result<()> {
+    let Some(site) = Site::new("plain-late-token")? else { return Ok(()) };
+    let on_base = |name| anyhow::Ok([smoke::layers()?, vec![Layer::of(&[file(name, "x")])?]].concat());
+    let layers = on_base("app")?;
+    site.push("app", &layers).await?;
+    let images = [format!("{}/app:both", site.link.host), site.push("patched", &on_base("patch")?).await?];
+    let [source, target] = ["1", "both"].map(|tag| format!("{}/app:{tag}", site.registry.host));
+    run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--merge-platform"))?;
+    let setup = Setup { image_service: true, direct: true, ..site.setup(&["enable_index_detect"]) };
+    let mut node = Node::start(&site.scratch.dir("n")?, &setup)?;
+    node.cri().await?.pull(&images[0]).await?;
+    ensure!(!has(&node, &layers[0])?, "{}", node.snapshotter.log());
+
+    node.add_provider_with_token_attributes(&site.link.host)?;
+    let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
+    for image in &images {
+        kubelet.pull_as(image, "u", "p").await?;
+    }
+    drop(site.registry);
+    for image in &images {
+        ensure!(output(&node, image, smoke::CHECK)?.ends_with("checked\n"));
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Lazy reads reach a registry where containerd does.
 
 mod random;
+mod service_accounts;
 
 use std::fs;
 use std::path::PathBuf;
@@ -216,31 +217,4 @@ async fn host_with_wrong_bytes_is_passed_over() -> Result<()> {
     site.read("app", 0)?;
     assert!(corrupt.sent() > 0);
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn image_of_a_service_account_needs_no_registry_after_one_slow_pull() -> Result<()> {
-    if !met(CONTAINERD) {
-        return Ok(());
-    }
-    let mut site = Site::start(false).await?;
-    site.node.add_provider_with_token_attributes(NAME)?;
-    site.cri = Cri::connect(&site.node.dir.join("snap.sock"), &site.node.dir.join("pods")).await?;
-    let rules = Rules { root: "/v2", account: Some(ACCOUNT), ..Rules::default() };
-    let closed = rules.gate.clone().lock_owned().await;
-    let host = site.host(rules).await?;
-    site.configure(NAME, &format!("[host.{:?}]\nskip_verify = true", host.url))?;
-    site.push("app").await?;
-    let open_late = async {
-        let has_left = async || site.node.snapshotter.log().contains("goes on in the background");
-        wait::until_async("the end of the first Prepare", has_left).await?;
-        drop(closed);
-        Ok(())
-    };
-    tokio::try_join!(site.mount(NAME, "app"), open_late)?;
-    site.push("original").await?;
-    run(site.convert(&site.registry.host, "original")?.arg("--oci-ref"))?;
-    site.mount_converted(NAME, "original").await?;
-    drop(host);
-    (0..FILES).try_for_each(|file| site.read("app", file).and(site.read("original", file)))
 }

@@ -376,7 +376,6 @@ mod tests {
     }
 
     #[tokio::test]
-    #[expect(deprecated, reason = "covers the released interface")]
     async fn alternatives_are_used_only_after_failure() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there, unlisted] = ["here", "there", "unlisted"].map(|name| name.parse::<BlobId>().unwrap());

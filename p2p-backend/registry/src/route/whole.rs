@@ -1,4 +1,4 @@
-//! The result of the deprecated `Route::stream`.
+//! The result of `Route::stream`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -79,6 +79,11 @@ pub(super) async fn check(
         }
     };
 
+    if is_private && providers(settings).is_some_and(|providers| providers.takes_token(&image)) {
+        let why = "only kubelet can renew its password (tokenAttributes), and the node's own identity may not read it";
+        found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
+        return Some(());
+    }
     let format = format(found, &image, &selected, (!is_private).then_some(&route), node, settings).await?;
     // A Nydus image without files has only its bootstrap, which containerd downloads.
     let blob = selected.manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
@@ -201,11 +206,14 @@ fn status(error: &anyhow::Error) -> Option<u16> {
     Some(error.status()?.as_u16())
 }
 
+fn providers(settings: &Settings) -> Option<Providers> {
+    settings.providers.as_ref().map(|[file, programs]| Providers::new(file, programs))
+}
+
 /// Opens the route that nydusd would get.
 fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
     let config = &settings.config;
-    let providers = settings.providers.as_ref().map(|[file, programs]| Providers::new(file, programs));
-    let keychain = Keychain::with_providers(providers);
+    let keychain = Keychain::with_providers(providers(settings));
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
     let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
