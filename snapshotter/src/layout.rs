@@ -5,6 +5,7 @@
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
 //!       snapshots/<id>/downloads/              the blobs of a lazy layer that was downloaded after all
+//!       snapshots/<id>/unfinished              that download has not ended
 //!       unfinished/                            a mark for each image name whose download has not ended
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
@@ -104,6 +105,11 @@ impl Layout {
     /// The marks of the images whose download has not ended.
     pub(crate) fn unfinished(&self) -> PathBuf {
         self.root().join("unfinished")
+    }
+
+    /// Exists until the download of an image that is new on the node has ended.
+    pub(crate) fn download_mark(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("unfinished")
     }
 
     /// The overlayfs work directory of a snapshot.

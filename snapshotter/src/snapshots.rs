@@ -167,6 +167,9 @@ impl Snapshots {
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
         }
+        if let Some(image) = chain.image.filter(|_| layer.target.is_none()) {
+            self.check_downloaded(image).await?;
+        }
         if needs_admission {
             self.admit(&key, &parent, &ancestors).await?;
         }

@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -200,12 +201,13 @@ async fn pull(
     by_containerd: impl Future<Output = Result<Response<BoxBody>, Status>>,
 ) -> Result<Response<BoxBody>, Status> {
     let is_at_risk = snapshots.begin_pull(image).await.map_err(failure)?;
+    let began = SystemTime::now();
     let response = by_containerd.await?;
     if is_error(&response) {
         return Ok(response);
     }
     if is_at_risk {
-        snapshots.download_unless_renewable(image).await.map_err(failure)?;
+        snapshots.download_unless_renewable(image, began).await.map_err(failure)?;
     }
     snapshots.mark_finished(image).await.map_err(failure)?;
     Ok(response)

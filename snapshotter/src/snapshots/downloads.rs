@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -76,8 +77,8 @@ impl Snapshots {
     }
 
     /// Makes all data of an image that containerd has pulled local, unless nydusd can read it later. Stops when it is dropped.
-    pub(crate) async fn download_unless_renewable(&self, image: &Reference) -> Result<()> {
-        self.download_image(image).await.map_err(|error| {
+    pub(crate) async fn download_unless_renewable(&self, image: &Reference, began: SystemTime) -> Result<()> {
+        self.download_image(image, began).await.map_err(|error| {
             let why = text::report(&*error);
             SnapshotError::Image(format!(
                 "{REASON}, which has failed: {why}; mend that, or let the node's own identity read the image"
@@ -85,7 +86,7 @@ impl Snapshots {
         })
     }
 
-    async fn download_image(&self, image: &Reference) -> anyhow::Result<()> {
+    async fn download_image(&self, image: &Reference, began: SystemTime) -> anyhow::Result<()> {
         let images = self.listed_images().await?;
         let is_pulled =
             |other: &&ScannedImage| cri_name(other).is_some_and(|name| full_name(&name) == full_name(image));
@@ -93,19 +94,29 @@ impl Snapshots {
         let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else { return Ok(()) };
         let tops = self.blocking(move |inner| inner.lazy_tops(&layers)).await?;
         let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.to_string())]);
-        if tops.is_empty() || !self.inner.daemons.loses_access(&labels, &sample).await {
-            return Ok(());
+        if !tops.is_empty() && self.inner.daemons.loses_access(&labels, &sample).await {
+            tracing::info!(%image, "{REASON}");
+            for new in tops.iter().filter(|top| top.created_at() >= began) {
+                self.hold_containers(new.id).await?;
+            }
+            self.download_tops(&labels, &tops).await?;
         }
-        tracing::info!(%image, "{REASON}");
-        let route = self.inner.daemons.route_for_pull(&labels, RouteOptions::default()).await?;
+        for top in tops {
+            self.release_containers(top.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn download_tops(&self, labels: &Labels, tops: &[Record]) -> anyhow::Result<()> {
+        let route = self.inner.daemons.route_for_pull(labels, RouteOptions::default()).await?;
         for top in tops {
             if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&top.labels)) {
-                plain.complete(&top, None).await?;
+                plain.complete(top, None).await?;
             }
             let inner = self.inner.clone();
             let record = top.clone();
             let needed = spawn_blocking(move || inner.needed_blobs(&record)).await??;
-            let download = |needed| self.download_blob(&route, &top, needed);
+            let download = |needed| self.download_blob(&route, top, needed);
             futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await?;
         }
         Ok(())

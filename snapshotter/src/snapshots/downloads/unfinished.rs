@@ -2,6 +2,7 @@
 //!
 //! kubelet would start such an image without another pull, so the image service calls it absent, also after a crash. A name that kubelet
 //! may have seen is never marked: kubelet asks again for the image's user, and takes root if the image is absent then.
+//! A moved tag and a digest thus lead to the new snapshot, which is marked too, and refuses containers.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -14,6 +15,7 @@ use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 
 use super::{cri_name, full_name};
+use crate::labels;
 use crate::snapshots::{Result, Snapshots};
 use crate::status::SnapshotError;
 
@@ -56,6 +58,37 @@ impl Snapshots {
     pub(crate) async fn is_unfinished(&self, image: &Reference) -> Result<bool> {
         let mark = self.mark_of(image);
         tokio::fs::try_exists(&mark).await.map_err(SnapshotError::io("inspecting", &mark))
+    }
+
+    /// Marks the snapshot of a bootstrap.
+    pub(super) async fn hold_containers(&self, top: u64) -> Result<()> {
+        let mark = self.inner.layout.download_mark(top);
+        self.blocking(move |_| private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))).await
+    }
+
+    pub(super) async fn release_containers(&self, top: u64) -> Result<()> {
+        let mark = self.inner.layout.download_mark(top);
+        match tokio::fs::remove_file(&mark).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(SnapshotError::io("removing", &mark)),
+        }
+    }
+
+    /// Refuses a container on a marked snapshot, unless its password has become renewable.
+    pub(in crate::snapshots) async fn check_downloaded(&self, top: u64) -> Result<()> {
+        self.blocking(move |inner| {
+            let mark = inner.layout.download_mark(top);
+            if !mark.try_exists().map_err(SnapshotError::io("inspecting", &mark))? {
+                return Ok(());
+            }
+            match inner.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
+                Some(image) if inner.daemons.unrenewable().contains(&image) => Err(SnapshotError::Image(format!(
+                    "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
+                ))),
+                _ => Ok(()),
+            }
+        })
+        .await
     }
 
     fn mark_of(&self, image: &Reference) -> PathBuf {

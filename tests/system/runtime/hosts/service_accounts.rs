@@ -91,6 +91,9 @@ async fn image_is_absent_until_a_pull_gets_every_byte() -> Result<()> {
 
     let prepare = || run(site.node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "again"]));
     wait::until_ok("containerd's new connection", prepare)?;
+    let create = ["-n", "k8s.io", "containers", "create", "--snapshotter", "nydus", &image, "early"];
+    let refusal = format!("{:#}", run(site.node.containerd.ctr().args(create)).expect_err("its data is missing"));
+    assert!(refusal.contains("has not ended"), "{refusal}");
     host.take_requests();
     site.mount_converted(NAME, "app").await?;
     let requests = host.take_requests();
