@@ -155,3 +155,15 @@ pub fn free_port() -> io::Result<u16> {
         }
     }
 }
+
+/// Stops a process, and waits until none of its threads can run. They go on until the one that takes the signal is scheduled.
+pub fn suspend(pid: Pid) -> Result<()> {
+    kill(pid, Signal::SIGSTOP)?;
+    let can_run = |thread: fs::DirEntry| {
+        // A thread may have ended meanwhile.
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(['R', 'S']))
+    };
+    let threads = format!("/proc/{pid}/task");
+    wait::until("the stop of all threads", || fs::read_dir(&threads).is_ok_and(|all| !all.flatten().any(can_run)))
+}

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nydus_test_support::mirror::Mirror;
+use nydus_test_support::process::suspend;
 use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
 
@@ -215,7 +216,7 @@ async fn readers_bypass_hung_mirror_and_return() {
     };
     returns_to_mirror(0).await;
     let pid = daemon.pid();
-    kill(pid, Signal::SIGSTOP).unwrap();
+    suspend(pid).unwrap();
     assert!(!read(2_000_000).await && !read(3_000_000).await);
     kill(pid, Signal::SIGCONT).unwrap();
     returns_to_mirror(4_000_000).await;

@@ -4,6 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
+use nydus_test_support::process::suspend;
 use nydus_tests::needs::met;
 
 use super::*;
@@ -66,7 +67,7 @@ fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
     let [mut one, two] = site.cluster(["", ""])?;
     write(&one.dir, &files[..1])?;
     // So the put cannot end before the kill.
-    kill(two.mirror.pid(), Signal::SIGSTOP)?;
+    suspend(two.mirror.pid())?;
     let put = one.command(&["put", "model.safetensors", "--ttl", "1h"])?.stdout(Stdio::piped()).spawn()?;
     one.until(|one| one.metric("nydus_p2p_disk_usage_bytes") > 0)?;
     one.mirror.crash()?;

@@ -1,6 +1,7 @@
 //! Preheating of models and files, and what the status page and `nydusctl top` then show.
 
 use nix::sys::signal::{Signal, kill};
+use nydus_test_support::process::suspend;
 use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::hub::TOKEN;
 use nydus_tests::needs::{met, program, skip_optional};
@@ -134,7 +135,7 @@ fn only_waits_for_uncached_pieces_are_timed() -> Result<()> {
 fn top_names_a_slow_peer() -> Result<()> {
     let mut site = Site::new("slow-peer")?;
     let [reader, slow] = site.cluster(["", ""])?;
-    kill(slow.mirror.pid(), Signal::SIGSTOP)?;
+    suspend(slow.mirror.pid())?;
     let mut number = 0;
     reader.mirror.until("a file whose home node is stopped", || {
         number += 1;

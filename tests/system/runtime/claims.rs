@@ -9,6 +9,7 @@ use containerd_snapshots::api::snapshots::v1::{ListSnapshotsRequest, PrepareSnap
 use nix::sys::signal::{Signal, kill};
 use nydus_backend::registry::Client;
 use nydus_rafs::Algorithm;
+use nydus_test_support::process::suspend;
 use nydus_test_support::stores::bucket::Bucket;
 use nydus_tests::image::rawtar::{file, tar};
 use nydus_tests::image::{self, Layer, estargz};
@@ -498,7 +499,7 @@ async fn bootstrap_on_foreign_layers_waits_for_containerd() -> Result<()> {
     let mut snapshotter = stack::snapshots(&fixture.node.dir.join("snap.sock"));
     let listed = snapshotter.list(ListSnapshotsRequest::default()).await?.into_inner().message().await?;
     let mut codes = BTreeMap::new();
-    kill(fixture.node.containerd.process.pid(), Signal::SIGSTOP)?;
+    suspend(fixture.node.containerd.process.pid())?;
     for info in listed.context("no snapshots")?.info.into_iter().filter(|info| info.labels.contains_key(BOOTSTRAP)) {
         let image = info.labels["containerd.io/snapshot/cri.image-ref"].clone();
         let request = PrepareSnapshotRequest { key: image.clone(), parent: info.name, ..Default::default() };

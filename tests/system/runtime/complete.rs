@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
+use nydus_test_support::process::suspend;
 use nydus_test_support::wait;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cache::data_files;
@@ -145,7 +146,7 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
 
     // The sandbox is a plain image, which needs no nydusd either.
     let frozen = [node.holder_pids(), node.nydusd_pids()].concat();
-    frozen.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+    frozen.iter().try_for_each(|pid| suspend(*pid))?;
     let third = cri.start("third", &image, SLEEP).await?;
     let read = expect_content(&cri, &third, "web").await;
     frozen.iter().rev().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
@@ -155,7 +156,7 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
         data_files(&node.dir.join("cache")).into_iter().max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
     // With a source, nydusd might have repaired the file before the next container asks.
     let sources = [node.mirror.pid(), images.registry.process.pid()];
-    sources.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+    sources.iter().try_for_each(|pid| suspend(*pid))?;
     std::fs::File::options().write(true).open(largest.context("no cache file")?)?.write_all_at(b"corrupt", 5)?;
     let fourth = cri.start("fourth", &image, SLEEP).await;
     sources.iter().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
