@@ -243,15 +243,19 @@ fn peer_bytes_wait_for_parallel_authorization() {
     let content = random_bytes(41_000_000);
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
-    let mut nodes = cluster(&registry, 2);
-    let mut reader = nodes.pop().unwrap();
-    assert!(nodes[0].get_as(&path, TOKEN) == (200, content.to_vec()));
-    // Finds a group whose home is the other node, so that the reader did not fetch it from the registry. One in ten will do.
-    let blobs = reader.dir.path().join("data/blobs");
-    let taken = std::fs::read(blobs.join(path.rsplit_once(':').unwrap().1).with_extension("data")).unwrap_or_default();
-    let groups = (0..content.len()).step_by(4 << 20);
-    let at =
-        groups.into_iter().find(|at| taken.get(at + 5) != content.get(at + 5)).expect("a group that is not its own");
+    // Finds a group whose home is the other node, so that the reader did not fetch it from the registry.
+    let draw_cluster = |_| {
+        let mut nodes = cluster(&registry, 2);
+        let reader = nodes.pop().unwrap();
+        assert!(nodes[0].get_as(&path, TOKEN) == (200, content.to_vec()));
+        let blobs = reader.dir.path().join("data/blobs");
+        let taken =
+            std::fs::read(blobs.join(path.rsplit_once(':').unwrap().1).with_extension("data")).unwrap_or_default();
+        let at = (0..content.len()).step_by(4 << 20).find(|at| taken.get(at + 5) != content.get(at + 5))?;
+        Some((nodes, reader, blobs, at))
+    };
+    // Peer IDs are random, and in one cluster of 1,024 the reader is the home of all ten.
+    let (nodes, mut reader, blobs, at) = (0..3).find_map(draw_cluster).expect("a group that is not its own");
     reader.kill(Signal::SIGKILL);
     std::fs::remove_dir_all(blobs).unwrap();
     reader.run();
