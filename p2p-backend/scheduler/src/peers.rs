@@ -34,8 +34,16 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(me: Peer, now: Time) -> Self {
-        let (health, lateness, unconfirmed, view) = Default::default();
-        Self { me, health, lateness, unconfirmed, view, epoch: 0, present_since: now, reports_due: now }
+        Self {
+            me,
+            health: PeerHealth::default(),
+            lateness: Lateness::default(),
+            unconfirmed: UnconfirmedPeers::default(),
+            view: Arc::default(),
+            epoch: 0,
+            present_since: now,
+            reports_due: now,
+        }
     }
 
     pub(crate) fn view(&self) -> &View {

@@ -17,7 +17,7 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// None for a prefetch, for which nobody waits.
+    /// None for a prefetch, for which no reader waits.
     pub(super) fn start(histogram: &Histogram, context: &FetchContext) -> Option<Self> {
         let start =
             || Self { histogram: histogram.clone(), running_since: Some(Instant::now()), total: Duration::ZERO };

@@ -121,8 +121,11 @@ impl VirtualNet {
 
     /// Drops a node's packets to the host without an error. Its peers still reach it.
     pub fn cut_from_gateway(&self, node: usize) -> Result<()> {
-        const NOBODY: &str = "02:00:00:01:00:00";
-        batch(&["-n", &self.namespace(node)], [format!("neigh replace {} lladdr {NOBODY} dev eth0", self.gateway())])
+        const UNUSED_MAC: &str = "02:00:00:01:00:00";
+        batch(
+            &["-n", &self.namespace(node)],
+            [format!("neigh replace {} lladdr {UNUSED_MAC} dev eth0", self.gateway())],
+        )
     }
 
     /// Makes the nodes' ARP entries permanent. All namespaces share one neighbor table, whose default limit of 1,024 dynamic entries

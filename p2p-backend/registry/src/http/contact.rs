@@ -30,6 +30,6 @@ impl Contact {
 
 /// Notes a request to a host that the operator has named, and so may be connected to without further checks.
 pub(super) fn note(http: &Http, url: &Url) {
-    // Outside of `of` nobody asks.
+    // Outside of `of` there is no contact to update.
     let _ = CURRENT.try_with(|contact| *lock(&contact.0) = Some((http.clone(), url.clone())));
 }

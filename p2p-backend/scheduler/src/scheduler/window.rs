@@ -23,10 +23,12 @@ impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
     pub(super) fn schedule(&mut self, object: Object) {
         let now = self.cx.now;
-        let (mut is_full, mut is_starved) = (None, false);
+        let mut is_full = None;
+        let mut is_starved = false;
         for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
             let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
-            let (urgency, hedges) = (download.urgency(), download.wants_hedge());
+            let urgency = download.urgency();
+            let hedges = download.wants_hedge();
             let is_owed = download.is_owed();
             // The reader waits for this piece, while those that it needs later fill the window.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);

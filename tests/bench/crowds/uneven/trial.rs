@@ -94,7 +94,7 @@ impl<'r> Trial<'r> {
         let blobs = self.publish();
         let round = self.measure(&nodes, &blobs, || {
             let seconds = self.pull_on(&nodes, Route::Mirror, &blobs);
-            // A second read that nobody has cancelled is answered this late.
+            // A second read that was not cancelled is answered this late.
             std::thread::sleep(aftermath);
             seconds
         })?;
