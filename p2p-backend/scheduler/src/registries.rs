@@ -195,8 +195,9 @@ impl Registries {
         self.entry(origin).stuck_until = Time::default();
     }
 
-    pub(crate) fn is_stuck(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| registry.stuck_until > now)
+    /// Whether it is out of reach, or stuck.
+    pub(crate) fn has_bad_route(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| registry.stuck_until.max(registry.out_of_reach_until) > now)
     }
 
     pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {

@@ -116,7 +116,7 @@ impl Scheduler {
     fn is_unfit(&self, object: Object) -> bool {
         let now = self.cx.now;
         let origin = self.catalog.origin(object);
-        self.unfit_until > now || self.registries.is_out_of_reach(origin, now) || self.registries.is_stuck(origin, now)
+        self.unfit_until > now || self.registries.has_bad_route(origin, now)
     }
 
     /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.

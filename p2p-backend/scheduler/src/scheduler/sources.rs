@@ -289,7 +289,7 @@ impl Scheduler {
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(origin, credential, candidates));
         }
-        if self.registries.is_out_of_reach(&origin, now) && self.leave_to_waiter(at) {
+        if self.registries.has_bad_route(&origin, now) && self.leave_to_waiter(at) {
             return self.downloads.get(at).map(|_| Plan::Wait(now + BUSY_RETRY));
         }
         let download = self.downloads.get(at)?;

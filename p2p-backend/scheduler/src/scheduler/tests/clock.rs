@@ -104,9 +104,14 @@ fn home_whose_read_has_timed_out_leases_although_it_can_connect() {
     assert!(only_leases(&commands), "{commands:?}");
 
     scheduler.can_connect(&ORIGIN.into());
-    until(&mut scheduler, at(START + 30_000));
-    let commands = scheduler.step(at(START + 30_000), asked(other(1), 2, request));
-    assert!(only_leases(&commands), "{commands:?}");
+    let busy = PieceRequest { backlog: u8::MAX, ..request.clone() };
+    let referred_twice = PieceRequest { mode: RequestMode::NoReferral, ..request.clone() };
+    for (number, request) in (3..).zip([request, busy, referred_twice]) {
+        let now = at(START + number * 10_000);
+        until(&mut scheduler, now);
+        let commands = scheduler.step(now, asked(other(1), number, request));
+        assert!(only_leases(&commands), "{number}: {commands:?}");
+    }
 }
 
 #[test]
