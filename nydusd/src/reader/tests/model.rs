@@ -100,9 +100,11 @@ fn random_evictions_give_no_wrong_byte() {
                 };
                 let readers: Vec<_> = (0..4).map(reader).collect();
                 while !readers.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+                    // Nothing is evicted from a deleted file or under a tiny quota, and the readers may end before either has passed.
+                    let has_evicted = fixture.dir().history().evicted.get() > sample.len() / 4;
                     match rng.below(12) {
-                        0 => drop(std::fs::remove_file(dir.path().join(&blobs[0].file_names()[0]))),
-                        1 => fixture.limit(quota(rng.below(sample.len())), &mounts),
+                        0 if has_evicted => drop(std::fs::remove_file(dir.path().join(&blobs[0].file_names()[0]))),
+                        1 if has_evicted => fixture.limit(quota(rng.below(sample.len())), &mounts),
                         2 => blobs[0].view().seal(),
                         3 => {
                             let results = fixture.dir().verify(|_| true).unwrap();
