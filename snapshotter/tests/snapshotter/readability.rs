@@ -1,6 +1,7 @@
 //! The pull of an image that nydusd cannot read fails.
 
 use std::fs;
+use std::path::Path;
 
 use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::{ANY, MockRegistry, Mode};
@@ -98,16 +99,21 @@ async fn fast_pull_waits_to_be_refused_with_the_fix() {
     assert!(behind.requests().iter().all(|request| request.header("authorization").is_empty()));
 }
 
+async fn after_a_pull(nydusd: &Path, golden: &Golden) -> (Fixture, MockRegistry) {
+    let registry = MockRegistry::with_files("app", &golden.blobs()).expect("read");
+    let backend = json!({"type": "registry", "config": {"scheme": "http"}});
+    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
+    let mut fixture = Fixture::new(nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
+    assert_eq!(pull(&mut fixture, golden, &registry.host).await, None);
+    (fixture, registry)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "its probe must end within 500 ms"]
 async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
-    let registry = MockRegistry::with_files("app", &golden.blobs()).expect("read");
-    let backend = json!({"type": "registry", "config": {"scheme": "http"}});
-    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
-    let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
-    assert_eq!(pull(fixture, &golden, &registry.host).await, None);
+    let (fixture, registry) = &mut after_a_pull(&nydusd, &golden).await;
 
     let image = format!("{}/app:2", registry.host);
     let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
@@ -129,11 +135,7 @@ async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
 async fn refusal_that_comes_too_late_fails_the_next_pull() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
-    let registry = MockRegistry::with_files("app", &golden.blobs()).expect("read");
-    let backend = json!({"type": "registry", "config": {"scheme": "http"}});
-    let template = json!({"device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}}});
-    let fixture = &mut Fixture::new(&nydusd, &template.to_string(), &["--daemon-mode", "dedicated"]).await;
-    assert_eq!(pull(fixture, &golden, &registry.host).await, None);
+    let (fixture, registry) = &mut after_a_pull(&nydusd, &golden).await;
 
     let image = format!("{}/app:2", registry.host);
     let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
