@@ -119,6 +119,19 @@ impl VirtualNet {
         run(Command::new("tc").args(["qdisc", "replace", "dev", &self.bridge()]).args(rate_limit(rate))).map(drop)
     }
 
+    /// Limits what the host, and so its registry, sends to one node. What its peers send is limited to `link`.
+    pub fn shape_route(&self, node: usize, rate: &str, link: &str) -> Result<()> {
+        let device = self.host_end(node);
+        let steps = [
+            format!("qdisc replace dev {device} root handle 1: htb default 1"),
+            format!("class add dev {device} parent 1: classid 1:1 htb rate {link} burst 256kb cburst 256kb"),
+            format!("class add dev {device} parent 1: classid 1:2 htb rate {rate}"),
+            format!("qdisc add dev {device} parent 1:2 {}", rate_limit(rate)[1..].join(" ")),
+            format!("filter add dev {device} parent 1: protocol ip u32 match ip src {} flowid 1:2", self.gateway()),
+        ];
+        steps.iter().try_for_each(|step| run(Command::new("tc").args(step.split(' '))).map(drop))
+    }
+
     /// Drops a node's packets to the host without an error. Its peers still reach it.
     pub fn cut_from_gateway(&self, node: usize) -> Result<()> {
         const UNUSED_MAC: &str = "02:00:00:01:00:00";

@@ -21,12 +21,22 @@ const BACKLOG: usize = 40 * PIECE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    Slow { megabits: u32 },
+    Slow {
+        megabits: u32,
+    },
     Paused,
     Stutter,
     HungDisk,
     FullDisk,
     NoRoute,
+    /// Only its route to the registry is slow.
+    SlowRoute {
+        megabits: u32,
+    },
+    /// It is slow, and alone has the blobs.
+    SlowHolder {
+        megabits: u32,
+    },
 }
 
 /// The node that will have a fault. It does not recover.
@@ -53,7 +63,12 @@ impl SickNode {
         let pid = crowd.mirror(self.node)?.pid();
         let disk = self.disk.as_ref().context("the node has no disk of its own");
         match self.fault {
-            Fault::Slow { megabits } => crowd.net.shape(self.node, &format!("{megabits}mbit"))?,
+            Fault::SlowRoute { megabits } => {
+                crowd.net.shape_route(self.node, &format!("{megabits}mbit"), &format!("{link}mbit"))?;
+            }
+            Fault::Slow { megabits } | Fault::SlowHolder { megabits } => {
+                crowd.net.shape(self.node, &format!("{megabits}mbit"))?;
+            }
             Fault::Paused => kill(pid, Signal::SIGSTOP)?,
             Fault::NoRoute => crowd.net.cut_from_gateway(self.node)?,
             Fault::Stutter => return stuttering(pid, work),

@@ -20,11 +20,15 @@ pub(super) enum Kind {
     Churn,
 }
 
-const KINDS: [(&str, Kind); 13] = [
+const KINDS: [(&str, Kind); 17] = [
     ("healthy", Kind::Healthy),
     ("far", Kind::Far),
     ("slow1", Kind::Sick(Fault::Slow { megabits: 1 })),
     ("slow5", Kind::Sick(Fault::Slow { megabits: 5 })),
+    ("slow20", Kind::Sick(Fault::Slow { megabits: 20 })),
+    ("holder20", Kind::Sick(Fault::SlowHolder { megabits: 20 })),
+    ("route1", Kind::Sick(Fault::SlowRoute { megabits: 1 })),
+    ("route5", Kind::Sick(Fault::SlowRoute { megabits: 5 })),
     ("paused", Kind::Sick(Fault::Paused)),
     ("stutter", Kind::Sick(Fault::Stutter)),
     ("hung", Kind::Sick(Fault::HungDisk)),

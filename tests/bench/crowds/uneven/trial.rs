@@ -116,11 +116,18 @@ impl<'r> Trial<'r> {
     fn with_sick_node(&mut self, fault: Fault) -> Result<Outcome> {
         let last = self.row.nodes - 1;
         let healthy = Vec::from_iter(0..last);
-        let blobs = self.publish();
+        let mut blobs = self.publish();
         let sick = SickNode::prepare(&self.crowd, last, fault, size(&blobs).div_ceil(PIECE))?;
         self.start(&healthy)?;
         let control = self.control(&healthy, Route::Mirror)?;
+        // No reader would meet a node that is the home of nothing.
+        while sick.share(&self.crowd, &blobs)? == 0.0 {
+            blobs = self.publish();
+        }
         let sick_share = sick.share(&self.crowd, &blobs)?;
+        if matches!(fault, Fault::SlowHolder { .. }) {
+            self.pull_on(&[last], Route::Mirror, &blobs)?;
+        }
         let measure = || self.measure(&healthy, &blobs, || self.pull_on(&healthy, Route::Mirror, &blobs));
         let round = sick.during(&self.crowd, self.row.megabits, measure)?;
         Ok(Outcome { round, control, sick_share, failure: None })
