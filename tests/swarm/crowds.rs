@@ -139,22 +139,14 @@ fn one_sick_node_slows_no_other() {
 }
 
 #[test]
-fn node_with_a_bad_route_to_the_registry_is_passed_over() {
-    // A lone reader and three crowds, in clusters of four.
+fn node_with_a_bad_route_to_the_registry_slows_no_other() {
     for (seed, sickness) in
-        [20, 27, 34, 37].into_iter().flat_map(|seed| [(seed, Sickness::StuckRoute), (seed, Sickness::SlowRoute(1))])
+        (0..seeds(6, 40)).flat_map(|seed| [(seed, Sickness::StuckRoute), (seed, Sickness::SlowRoute(1))])
     {
         let case = Case::draw(seed).with(sickness);
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
         assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
     }
-}
-
-#[test]
-fn read_that_times_out_is_left_to_a_peer() {
-    // No reader of this seed has a prompt read to compare the stuck one with.
-    let outcome = Case::draw(21).with(Sickness::StuckRoute).scenario(true).run(21);
-    assert!(outcome.violations.is_empty() && outcome.slowest_seconds() < 20.0, "{:#?}", outcome.violations);
 }
 
 #[test]

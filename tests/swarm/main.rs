@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use nydus_swarm::sickness::Case;
+use nydus_swarm::sickness::{Case, Sickness};
 use nydus_swarm::{Limits, Outcome, Scenario};
 
 /// Simulates a P2P cluster.
@@ -26,6 +26,9 @@ struct Options {
     /// Draws a cluster with one sick node for each seed, instead of running scenarios.
     #[arg(long)]
     sick: bool,
+    /// With `--sick`: the fault is a route to the registry with so many Mbit/s, or with 0 a stuck one.
+    #[arg(long, requires = "sick")]
+    route: Option<u64>,
     /// Seeds.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
@@ -110,7 +113,11 @@ fn main() -> ExitCode {
 fn sick(options: &Options) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for seed in options.first..options.first + options.seeds {
-        let case = Case::draw(seed);
+        let case = match options.route {
+            None => Case::draw(seed),
+            Some(0) => Case::draw(seed).with(Sickness::StuckRoute),
+            Some(megabits) => Case::draw(seed).with(Sickness::SlowRoute(megabits)),
+        };
         let healthy = case.scenario(false).run(seed);
         let sick = Scenario { trace: options.trace, ..case.scenario(true) }.run(seed);
         sick.trace.iter().for_each(|line| println!("{line}"));

@@ -152,6 +152,8 @@ pub(crate) struct Attempts {
     pub(crate) home_missed: bool,
     /// A read was given up once because the registry was out of reach. The next one runs to its end.
     pub(crate) gave_way: bool,
+    /// The home node has named only holders that this node passes over.
+    pub(crate) has_slow_holder: bool,
     holder_busy: u32,
     backoff: BTreeMap<Peer, Backoff>,
 }

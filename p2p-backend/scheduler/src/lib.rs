@@ -36,6 +36,7 @@ mod readers;
 mod registries;
 mod rules;
 mod scheduler;
+mod second_read;
 mod sole_reader;
 pub mod time;
 mod timing;

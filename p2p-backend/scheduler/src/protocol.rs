@@ -67,6 +67,8 @@ pub struct PieceRequest {
 }
 
 /// As [`PieceRequest::below`]: the requester passes over the home nodes before the receiver. Older nodes see a depth that none reaches.
+///
+/// To the first home node it says that the holder which that has named is slow, and in a ping that the receiver has lost a race.
 pub(crate) const PASSES_OVER: u8 = u8::MAX - 1;
 
 /// A node that holds or is fetching pieces of a group.

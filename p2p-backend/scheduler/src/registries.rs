@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::Context;
 use crate::download::BUSY_RETRY;
-use crate::grid::{GROUP, Object, PIECE};
+use crate::grid::{GROUP, PIECE};
 use crate::protocol::Origin;
 use crate::time::Time;
 use crate::view::Peer;
@@ -18,7 +18,7 @@ pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
 const MAX_REGISTRIES: usize = 1024;
 /// How long a node that could not connect leaves a registry to its peers.
 const OUT_OF_REACH: Duration = Duration::from_secs(20);
-/// How long a node whose read has timed out avoids reading for peers, even if it can connect.
+/// How long a node whose read has timed out or lost a race avoids reading for peers, even if it can connect.
 const STUCK: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long after a backoff the registry's readers may still be behind.
@@ -57,25 +57,8 @@ struct Registry {
     stuck_until: Time,
     /// What a piece takes in this node's own reads; zero until that is measured.
     piece_time: Duration,
-    /// When the last of those pieces began and ended.
-    last_piece: Option<(Time, Time)>,
-    last_start: Option<FirstPiece>,
-    /// It has kept several nodes waiting, so one prompt start proves nothing before then.
-    erratic_until: Time,
-}
-
-/// The first piece of a read, by this node or by a peer that has passed it on.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct FirstPiece {
-    pub(crate) object: Object,
-    pub(crate) asked: Time,
-    pub(crate) arrived: Time,
-}
-
-impl FirstPiece {
-    pub(crate) fn took(self) -> Duration {
-        self.arrived.since(self.asked)
-    }
+    /// A peer has read it much faster.
+    slow_until: Time,
 }
 
 /// Splits an origin into registry and repository.
@@ -146,32 +129,18 @@ impl Registries {
         self.get(origin).map(|registry| registry.piece_time).unwrap_or_default()
     }
 
-    pub(crate) fn last_piece(&self, origin: &Origin) -> Option<(Time, Time)> {
-        self.get(origin)?.last_piece
-    }
-
     /// A shorter time counts at once: a longer one is mostly due to other transfers on the link.
-    pub(crate) fn sample_piece(&mut self, origin: &Origin, began: Time, now: Time) {
-        let took = now.since(began);
-        let registry = self.entry(origin);
-        registry.last_piece = Some((began, now));
-        let estimate = &mut registry.piece_time;
+    pub(crate) fn sample_piece(&mut self, origin: &Origin, took: Duration) {
+        let estimate = &mut self.entry(origin).piece_time;
         *estimate = if estimate.is_zero() { took } else { took.min((*estimate * 3 + took) / 4) };
     }
 
-    pub(crate) fn last_start(&self, origin: &Origin) -> Option<FirstPiece> {
-        self.get(origin)?.last_start
+    pub(crate) fn mark_slow_route(&mut self, origin: &Origin, now: Time) {
+        self.entry(origin).slow_until = now + STUCK;
     }
 
-    pub(crate) fn sample_start(&mut self, origin: &Origin, piece: FirstPiece) {
-        let registry = self.entry(origin);
-        registry.last_start = (piece.arrived >= registry.erratic_until).then_some(piece);
-    }
-
-    pub(crate) fn distrust_starts(&mut self, origin: &Origin, until: Time) {
-        let registry = self.entry(origin);
-        registry.last_start = None;
-        registry.erratic_until = until;
+    pub(crate) fn has_slow_route(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| registry.slow_until > now)
     }
 
     pub(crate) fn mark_in_reach(&mut self, origin: &Origin) {
@@ -195,9 +164,11 @@ impl Registries {
         self.entry(origin).stuck_until = Time::default();
     }
 
-    /// Whether it is out of reach, or stuck.
+    /// Whether it is out of reach, stuck or slow.
     pub(crate) fn has_bad_route(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| registry.stuck_until.max(registry.out_of_reach_until) > now)
+        self.get(origin).is_some_and(|registry| {
+            registry.stuck_until.max(registry.out_of_reach_until).max(registry.slow_until) > now
+        })
     }
 
     pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {

@@ -12,11 +12,12 @@ mod announcing;
 mod clock;
 mod distrust;
 mod leasing;
+mod racing;
 mod reading;
 mod requesting;
 mod serving;
 mod sources;
-mod stragglers;
+
 mod unranged;
 mod wanting;
 mod window;
@@ -41,6 +42,7 @@ use crate::port::{Command, Event, Failure, Order, OutgoingId, Upstream};
 use crate::protocol::{Frame, Urgency};
 use crate::readers::{LocalReader, Readers};
 use crate::registries::Registries;
+use crate::second_read::SecondReads;
 use crate::sole_reader::SoleReaderTracker;
 use crate::time::Time;
 use crate::tombstones::Tombstones;
@@ -74,6 +76,7 @@ pub struct Scheduler {
     sole_reader: SoleReaderTracker,
     registry_pieces: BTreeMap<ReadCause, u64>,
     clock: Clock,
+    second_reads: SecondReads,
     /// Until then this node leaves the reads for peers to others, where it can.
     unfit_until: Time,
 }
@@ -102,6 +105,7 @@ impl Scheduler {
             sole_reader: SoleReaderTracker::default(),
             registry_pieces: BTreeMap::new(),
             clock: Clock::default(),
+            second_reads: SecondReads::default(),
             unfit_until: now,
         }
     }
@@ -272,6 +276,8 @@ impl Scheduler {
             Event::RangesIgnored { object } => self.spooling(object),
             Event::ReadAccepted { reading } => self.read_accepted(reading),
             Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
+            Event::ReadPiece { reading, sum, .. } if self.is_second_read(reading) => self.second_read_arrived(sum),
+            Event::ReadEnded { reading, end } if self.is_second_read(reading) => self.second_read_failed(end),
             Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
             Event::ReadEnded { reading, end } => self.read_ended(reading, end),
         }
@@ -421,6 +427,7 @@ impl Scheduler {
     }
 
     fn end_download(&mut self, at: Place) {
+        self.end_race(at);
         let Some(download) = self.downloads.remove(at) else { return };
         download.sources().iter().for_each(|source| self.drop_source(*source, at));
     }

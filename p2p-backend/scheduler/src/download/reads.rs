@@ -43,8 +43,6 @@ pub(crate) struct RegistryRead {
     pub(crate) heard: Time,
     /// The first bytes of its current piece.
     pub(crate) began: Time,
-    /// None of its pieces is complete yet.
-    pub(crate) is_new: bool,
     pub(crate) cause: ReadCause,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::{Context, Timer};
 use crate::download::{BUSY_RETRY, RegistryReads, Source};
-use crate::grid::{GROUP, Mask, Object, group_of};
+use crate::grid::{Mask, Object, group_of};
 use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
@@ -32,8 +32,6 @@ const EXCUSE_INTERVALS: u32 = 3;
 const QUEUE_PIECES: u32 = 8;
 /// Piece times after which a peer that waits itself is pinged.
 const UPSTREAM_PIECES: u32 = 2;
-/// Connections to one registry may differ in speed by this factor.
-const OVERTAKEN_FACTOR: u32 = 4;
 
 /// What the reader's clock makes of an open request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,36 +207,15 @@ impl OutgoingRequest {
         if cx.now >= self.times.began + grace { wait } else { Wait::Usual }
     }
 
-    /// Whether this node has read a piece from the registry, from and to these times, in a fraction of this wait.
-    pub(crate) fn is_overtaken(&self, own_piece: Option<(Time, Time)>, now: Time) -> bool {
-        let pieces = match self.promise {
-            _ if self.receiving().is_some() => 1,
-            // By then it would have said that the registry is late.
-            Promise::Reading if now.since(self.times.began) >= STALL => GROUP,
-            _ => return false,
-        };
-        !self.is_excused(now)
-            && own_piece.is_some_and(|(began, ended)| {
-                began > self.times.sent && now.since(self.times.began) > ended.since(began) * pieces * OVERTAKEN_FACTOR
-            })
-    }
-
-    /// Whether a piece is the first of its response, and the peer has had to wait for it too.
-    pub(crate) fn is_first_relayed(&self, piece: u32) -> bool {
-        self.begun == Mask::of(piece) && (self.streamed.has(piece) || self.promise != Promise::Queued)
-    }
-
-    /// Returns how long its current piece has been on its way from the registry to the peer.
-    pub(crate) fn time_upstream(&self, now: Time) -> Option<Duration> {
-        let reads = match self.receiving() {
+    /// Whether its current piece is on its way from the registry to the peer.
+    pub(crate) fn is_upstream(&self, now: Time) -> bool {
+        match self.receiving() {
             Some(piece) => self.streamed.has(piece),
+            // It may only be queued behind other receivers.
+            None if !self.is_excused(now) => false,
             // A home node that may yet be refused announces a greater depth.
-            None => {
-                self.promise == Promise::Reading
-                    || (self.promise == Promise::Relaying && self.scope.is_to_home() && self.is_excused(now))
-            }
-        };
-        (reads && self.urgency == Urgency::Demand).then(|| now.since(self.times.began))
+            None => self.promise == Promise::Reading || (self.promise == Promise::Relaying && self.scope.is_to_home()),
+        }
     }
 
     fn stalls_at(&self, cx: &Context) -> Time {

@@ -1,7 +1,7 @@
 //! The reader's clock: a peer that is clearly slower than what this node could do without it is passed over, whatever the cause.
 //!
 //! A peer that has a piece is timed by its bytes. One that waits for it may be held up by the registry, which would hold up every other
-//! node too. It is timed by its answers to pings, unless the same registry serves other nodes faster.
+//! node too. It is timed by its answers to pings, and by a second read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -94,12 +94,10 @@ impl Scheduler {
         for peer in awaited {
             self.judge(peer);
         }
-        if let Some(peer) = self.straggler() {
-            self.pass_over(peer);
-        }
+        self.race_late_peer(TICK, self.clock.lag * ROUND_TRIPS + round_trip * 2);
         for (peer, object) in doubted {
             if self.usable(&peer) && self.peers.lateness.takes_ping(peer, now) {
-                self.ping(peer, object);
+                self.ping(peer, object, 0);
             }
         }
         let may_hedge = self.passes_peers_over() && self.reads.iter().next().is_some();
@@ -126,6 +124,7 @@ impl Scheduler {
 
     /// Bytes have come from a peer, or by this node's own read.
     pub(super) fn credit(&mut self, source: Peer, object: Object, bytes: u32) {
+        self.credit_rivals(object, bytes);
         if self.can_compare() {
             self.clock.busy += self.cx.timing.pace() * bytes / PIECE as u32;
         } else if self.clock.sources.len() < 2 {
@@ -140,11 +139,6 @@ impl Scheduler {
         if !has_suspect || took < self.cx.timing.pace() {
             self.cx.timing.sample_pace(took);
         }
-    }
-
-    /// Returns how long one piece of a healthy peer takes at most, on this link and with this node's delays.
-    pub(super) fn longest_piece(&self, peer: Peer, object: Object) -> Duration {
-        self.allowance(peer, object) + self.patience() + self.clock.lag * ROUND_TRIPS
     }
 
     /// Returns the debt at which a peer is passed over.
@@ -189,17 +183,13 @@ impl Scheduler {
             _ if self.is_unranged(object) => Wait::Usual,
             // No other way is open.
             Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
-            Wait::Upstream
-                if request.is_overtaken(self.registries.last_piece(self.catalog.origin(object)), self.cx.now) =>
-            {
-                Wait::Due
-            }
+
             wait => wait,
         }
     }
 
     /// Whether the pace is measured, and not with one peer alone.
-    fn can_compare(&self) -> bool {
+    pub(super) fn can_compare(&self) -> bool {
         self.cx.timing.is_measured() && (self.clock.sources.len() > 1 || self.clock.sources.contains(&self.peers.me))
     }
 
@@ -207,7 +197,7 @@ impl Scheduler {
         self.peers.lateness.passed_over(self.cx.now) < self.peers.view().members().len().div_ceil(MEMBERS_PER_SLOW_PEER)
     }
 
-    fn pass_over(&mut self, peer: Peer) {
+    pub(super) fn pass_over(&mut self, peer: Peer) {
         if !self.has_budget() || self.peers.lateness.is_recalled(&peer, self.cx.now) {
             return;
         }

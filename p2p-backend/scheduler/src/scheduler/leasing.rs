@@ -1,5 +1,6 @@
 //! Leases: a peer reads pieces from the registry in place of their home node, which cannot read, cannot serve well, or would only add a hop.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::directory::saturate;
@@ -152,16 +153,22 @@ impl Scheduler {
         };
         let Scope { peer, object, group, mode } = scope;
         let now = self.cx.now;
-        let is_home = self.is_first_home(object.at(group * GROUP)) || below == PASSES_OVER;
+        let is_first_home = self.is_first_home(object.at(group * GROUP));
+        let is_home = is_first_home || below == PASSES_OVER;
+        // It has followed a referral to a slow peer, from which this node would get the pieces no faster.
+        let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
+        let holders =
+            |at: Place| self.directory.holders(at).filter(|holder| self.usable(holder)).collect::<BTreeSet<_>>().len();
+        let is_held = scope.places(missing).any(|at| holders(at) > usize::from(passes_holder_over));
         if below == PASSES_OVER {
             // This node may still be asking the slow home node for an earlier request.
             let idle = scope.places(missing).filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
             idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
         }
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
-        let may_lease = mode == RequestMode::Home && is_home && !missing.is_empty() && self.usable(&peer)
+        let may_lease = (mode == RequestMode::Home || passes_holder_over) && !is_held && is_home && !missing.is_empty() && self.usable(&peer)
 && !self.is_unranged(object) && !(self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx))
-&& scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now) && !self.directory.holders(at).any(|holder| self.usable(holder)))
+&& scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now) )
 // A registry in backoff gets requests from one home node, not from each reader.
 && self.registries.backoff(self.catalog.origin(object), now).is_none();
         let load = self.peers.health.load(&peer, now);

@@ -6,12 +6,13 @@ use std::time::Duration;
 use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::catalog::BlobSize;
-use crate::download::{Accepts, Download, Mandate, Provenance, ReadCause, ReadStage, Received, RegistryRead, Source};
+use crate::download::{
+    Accepts, Download, Mandate, Provenance, RETRY, ReadCause, ReadStage, Received, RegistryRead, Source,
+};
 use crate::grid::{GROUP, Object, PIECE};
 use crate::place::Place;
 use crate::port::{Command, Credential, Event, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
 use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
-use crate::registries::FirstPiece;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
@@ -86,13 +87,14 @@ impl Scheduler {
             started: now,
             heard: now,
             began: now,
-            is_new: true,
+
             cause,
         };
         if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
             self.registries.prefetch.charge(&self.cx, read.request.pieces.len() as u32);
         }
         for other in read.places() {
+            self.end_race(other);
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
                 download.received = if other == at || !Rule::Offset.holds() { resumed } else { fresh };
@@ -185,6 +187,33 @@ impl Scheduler {
         }
     }
 
+    /// Ends a read that peers can do faster. Its receivers ask again.
+    pub(super) fn give_up_read(&mut self, id: RegistryReadId) {
+        let is_exclusive = |at| self.downloads.is(at, |download| download.accepts() != Accepts::AnyPeer);
+        let Some(read) = self.reads.get(id).filter(|read| !read.places().any(is_exclusive)) else { return };
+        let places = read.places();
+        self.cx.emit(Command::StopRead { reading: id });
+        self.read_ended(id, ReadEnd::Finished);
+        for at in places {
+            self.dismiss_waiters(at);
+            self.abandon_unless_needed(at);
+            self.downloads.update(at, |download| {
+                download.received = Received::default();
+                // By then its waiters are back, and one of them gets a lease.
+                download.attempts.not_before = self.cx.now + RETRY / 2;
+            });
+        }
+    }
+
+    /// A peer that can read asks for a piece, which this node would get slowly.
+    pub(super) fn make_way(&mut self, at: Place) {
+        let unleased = self.downloads.get(at).filter(|download| download.lease_from().is_none());
+        if let Some(Source::Upstream(id)) = unleased.and_then(Download::read) {
+            self.give_up_read(id);
+        }
+        self.downloads.update(at, |download| download.attempts.not_before = Time::default());
+    }
+
     pub(super) fn read_accepted(&mut self, id: RegistryReadId) {
         let Some(read) = self.reads.get_mut(id).filter(|read| read.stage == ReadStage::Requested) else { return };
         read.stage = ReadStage::Accepted;
@@ -208,7 +237,7 @@ impl Scheduler {
         if are_first {
             read.began = self.cx.now;
         } else if u64::from(got) == PIECE && read.request.offset == 0 {
-            self.registries.sample_piece(&read.request.origin, read.began, self.cx.now);
+            self.registries.sample_piece(&read.request.origin, self.cx.now.since(read.began));
         }
         if are_first && read.request.upstream == Upstream::Registry {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
@@ -237,10 +266,6 @@ impl Scheduler {
         let provenance =
             std::mem::replace(&mut read.provenance, Provenance::of(read.request.upstream, &self.cx.config));
         read.stage = ReadStage::BetweenPieces;
-        if std::mem::take(&mut read.is_new) {
-            let first = FirstPiece { object: read.request.object, asked: read.started, arrived: self.cx.now };
-            self.registries.sample_start(&read.request.origin, first);
-        }
         let (object, is_last) = (read.request.object, read.request.pieces.is_empty());
         skipped.chain([piece]).for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
         self.downloads.wake(object);
@@ -252,7 +277,7 @@ impl Scheduler {
         }
     }
 
-    fn keep_read(&mut self, at @ Place { object, piece }: Place, sum: Sum, provenance: Provenance) {
+    pub(super) fn keep_read(&mut self, at @ Place { object, piece }: Place, sum: Sum, provenance: Provenance) {
         if !provenance.is_trusted() {
             // Local readers get it. It stays out of the catalog, and so away from peers, until the whole has matched its digest.
             self.cx.emit(Command::Keep { from: None, object, piece });

@@ -31,7 +31,10 @@ const PING: u32 = MAX_PIECES - 1;
 impl Scheduler {
     /// Requests a piece, and those of its group that need the same source.
     pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
-        let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral) && self.passes_home_over(at);
+        let passes_holder_over =
+            self.passes_peers_over() && self.downloads.is(at, |download| download.attempts.has_slow_holder);
+        let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral)
+            && (passes_holder_over || self.passes_home_over(at));
         self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
         let (object, group) = (at.object, at.group());
@@ -78,10 +81,10 @@ impl Scheduler {
         self.cx.emit(Command::Request { outgoing, to: peer, request });
     }
 
-    /// Asks for a piece beyond the end of a blob, which every release answers at once.
-    pub(super) fn ping(&mut self, peer: Peer, object: Object) {
+    /// Asks for a piece beyond the end of a blob, which every release answers at once. [`PASSES_OVER`] says that the peer has lost a race.
+    pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
         let at = object.at(PING);
-        if self.requests.iter().any(|request| request.scope.peer == peer && request.is_ping) {
+        if below != PASSES_OVER && self.requests.iter().any(|request| request.scope.peer == peer && request.is_ping) {
             return;
         }
         let scope = Scope { peer, object, group: at.group(), mode: RequestMode::CachedOnly };
@@ -94,7 +97,7 @@ impl Scheduler {
             mask: at.mask(),
             offset: 0,
             mode: scope.mode,
-            below: 0,
+            below,
             urgency: Urgency::Demand,
             can_read: false,
             unauthorized: false,
@@ -287,6 +290,7 @@ impl Scheduler {
             self.downloads.update(at, |download| {
                 if names_slow_peer {
                     download.refuse_referrals();
+                    download.attempts.has_slow_holder = true;
                 }
                 download.attempts.referrals += 1;
                 download.progress.last = now;
@@ -380,7 +384,6 @@ impl Scheduler {
             self.checks.run_deferred(&mut self.cx, at.object, true);
         }
         self.peers.health.delivered(scope.peer, self.cx.now);
-        self.sample_start(id, at);
         self.has_other_readers(id, scope, at.mask());
         self.settle(id, at);
         self.complete_piece(Some(id), at);

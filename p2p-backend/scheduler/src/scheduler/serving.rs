@@ -28,6 +28,9 @@ impl Scheduler {
         let PieceRequest { object, group, mask, mode, .. } = request;
         let (scope, now) = (Scope { peer, object, group, mode }, self.cx.now);
         self.peers.health.contacted_by(&peer, now);
+        if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
+            self.lost_race(object);
+        }
         let as_keeper = self.is_asked_as_keeper(scope);
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
@@ -164,6 +167,9 @@ impl Scheduler {
             RequestMode::Home => self.refer(id, scope, below, cached, missing),
             _ => self.shed_load(id, scope, cached),
         });
+        if can_read && self.registries.has_slow_route(self.catalog.origin(scope.object), self.cx.now) {
+            scope.places(mask).for_each(|at| self.make_way(at));
+        }
         if self.lease_to_requester(id, mask.and(missing)) {
             mask = mask.and(cached);
         }

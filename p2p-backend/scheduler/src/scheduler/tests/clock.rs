@@ -4,9 +4,21 @@ use super::slow_peers::{START, asking, ranked, settled};
 use super::*;
 use crate::protocol::PASSES_OVER;
 
-/// Lets the home node send at 1 Mbit/s for three seconds, or until it is passed over. All other requests are answered at once.
+/// Lets time pass until an event, and answers all new requests at once.
+fn answering(scheduler: &mut Scheduler, now: Time, event: Event) -> Vec<Command> {
+    let mut commands = until(scheduler, now);
+    commands.extend(scheduler.step(now, event));
+    for (outgoing, _, request) in asks(&commands) {
+        commands.extend(scheduler.step(now, Event::Framed { outgoing, frame: Frame::Gone { mask: request.mask } }));
+    }
+    commands
+}
+
+/// Lets the home node send at 1 Mbit/s for three seconds, or until this node reads the registry.
 fn trickle(is_streamed: bool) -> (Scheduler, Peer, Vec<Command>) {
     let (mut scheduler, outgoing, home, piece) = asking();
+    let access = Access { caller: None, object: OBJECT, origin: ORIGIN.into() };
+    scheduler.step(at(START), Event::Checked { access, verdict: Verdict::Granted });
     let pieces = Pieces::from(piece..piece + 1);
     let map = if is_streamed {
         HaveMap { coming: pieces, ..HaveMap::default() }
@@ -16,11 +28,7 @@ fn trickle(is_streamed: bool) -> (Scheduler, Peer, Vec<Command>) {
     scheduler.step(at(START + 1), Event::Framed { outgoing, frame: Frame::Map(map) });
     for turn in 1..=100 {
         let now = at(START + u64::from(turn) * 30);
-        let mut commands = until(&mut scheduler, now);
-        commands.extend(scheduler.step(now, Event::Bytes { outgoing, piece, got: turn * 3750 }));
-        for (outgoing, _, request) in asks(&commands) {
-            commands.extend(scheduler.step(now, Event::Framed { outgoing, frame: Frame::Gone { mask: request.mask } }));
-        }
+        let commands = answering(&mut scheduler, now, Event::Bytes { outgoing, piece, got: turn * 3750 });
         if !reads(&commands).is_empty() {
             return (scheduler, home, commands);
         }
@@ -36,10 +44,52 @@ fn slow_sole_holder_is_passed_over_for_a_while() {
     assert_eq!(scheduler.slow_peers(at(START + 11_000)), []);
 }
 
+fn stops_a_read(commands: &[Command]) -> bool {
+    commands.iter().any(|command| matches!(command, Command::StopRead { .. }))
+}
+
 #[test]
-fn home_behind_slow_registry_is_awaited() {
-    let (scheduler, home, commands) = trickle(true);
-    assert!(commands.is_empty() && scheduler.usable(&home), "{commands:?}");
+fn home_behind_slow_registry_is_raced_once_and_awaited() {
+    let (mut scheduler, home, commands) = trickle(true);
+    let outgoing = scheduler.requests.matching(|request| request.receiving().is_some())[0];
+    let piece = reads(&commands)[0].2.start;
+    let mut later = Vec::new();
+    for turn in 1..=60 {
+        let now = scheduler.cx.now + Duration::from_millis(30);
+        later.extend(answering(&mut scheduler, now, Event::Bytes { outgoing, piece, got: 200_000 + turn * 3750 }));
+    }
+    assert!(stops_a_read(&later) && reads(&later).is_empty() && scheduler.usable(&home), "{later:?}");
+}
+
+#[test]
+fn home_that_loses_a_race_is_told() {
+    let (mut scheduler, home, commands) = trickle(true);
+    let won = Event::ReadPiece { reading: reading(&commands), piece: reads(&commands)[0].2.start, sum: [1; 32] };
+    let commands = scheduler.step(scheduler.cx.now, won);
+    assert!(commands.iter().any(|command| matches!(command, Command::Keep { from: None, .. })), "{commands:?}");
+    assert!(asks(&commands).iter().any(|(_, to, request)| *to == home && request.below == PASSES_OVER), "{commands:?}");
+}
+
+#[test]
+fn rate_limit_of_a_second_read_is_obeyed() {
+    let (mut scheduler, home, commands) = trickle(true);
+    let end = ReadEnd::RateLimited(Duration::from_secs(50));
+    scheduler.step(scheduler.cx.now, Event::ReadEnded { reading: reading(&commands), end });
+    assert!(scheduler.is_in_backoff(OBJECT) && scheduler.usable(&home));
+}
+
+#[test]
+fn home_believes_a_lost_race_only_if_its_read_is_late() {
+    for (after, is_late) in [(10, false), (500, true)] {
+        let mut scheduler = settled(3);
+        let request = able_reader(ranked(&scheduler, 0).0);
+        scheduler.step(at(START), asked(other(1), 1, request.clone()));
+        let now = at(START + after);
+        until(&mut scheduler, now);
+        let notice = PieceRequest { mode: RequestMode::CachedOnly, below: PASSES_OVER, ..request.clone() };
+        assert_eq!(stops_a_read(&scheduler.step(now, asked(other(1), 2, notice))), is_late);
+        assert_eq!(only_leases(&scheduler.step(now, asked(other(2), 3, request))), is_late);
+    }
 }
 
 #[test]
@@ -48,8 +98,6 @@ fn slow_holder_is_asked_again_if_the_registry_does_not_help() {
     for end in ends.map(Some).into_iter().chain([None]) {
         let (mut scheduler, home, commands) = trickle(false);
         let now = scheduler.cx.now;
-        let access = Access { caller: None, object: OBJECT, origin: ORIGIN.into() };
-        scheduler.step(now, Event::Checked { access, verdict: Verdict::Granted });
         let commands = match end {
             Some(end) => scheduler.step(now, Event::ReadEnded { reading: reading(&commands), end }),
             None => until(&mut scheduler, now + Duration::from_millis(1500)),
@@ -132,4 +180,22 @@ fn home_does_not_read_what_it_has_leased() {
     assert!(scheduler.directory.is_leased(OBJECT.at(piece + 1), at(START)));
     let commands = scheduler.step(at(START), want(1, piece..piece + GROUP, Urgency::Demand, None));
     assert_eq!(reads(&commands).iter().map(|(.., pieces, _)| pieces.len()).sum::<usize>(), 1, "{commands:?}");
+}
+
+#[test]
+fn home_leases_past_a_slow_holder_unless_it_knows_another() {
+    for holders in [1, 2] {
+        let mut scheduler = settled(3);
+        let piece = ranked(&scheduler, 0).0;
+        let update =
+            HolderUpdate { object: OBJECT, group: piece / GROUP, have: Mask::ALL, reading: Mask::NONE, all: true };
+        for holder in 1..=holders {
+            let report = Report { backlog: 0, updates: vec![update.clone()] };
+            scheduler.step(at(START), Event::Reported { from: other(holder), report });
+        }
+        let request =
+            PieceRequest { mode: RequestMode::NoReferral, below: PASSES_OVER, backlog: 0, ..able_reader(piece) };
+        let commands = scheduler.step(at(START), asked(other(3), 1, request));
+        assert_eq!(only_leases(&commands), holders == 1, "{commands:?}");
+    }
 }
