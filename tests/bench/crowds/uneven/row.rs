@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn entries_name_or_select_rows() {
-        for (list, rows) in [("", 66), ("4x200+hung", 1), ("hung+lone,5x9+far+small", 5), ("16x100", 28)] {
+        for (list, rows) in [("", 98), ("4x200+hung", 1), ("hung+lone,5x9+far+small", 5), ("16x100", 44)] {
             assert_eq!(select(list).unwrap().len(), rows, "{list}");
         }
         for list in ["tired", "2x100+hung", "4x0+hung", "4x200+hung+full"] {
