@@ -22,8 +22,6 @@ pub(crate) struct Node {
 
 impl Node {
     /// Starts a node with this cluster key and these seeds.
-    ///
-    /// Unoptimized binaries on a busy machine are slower than the default timeouts assume.
     pub(crate) fn start(registry: &str, key: u8, seeds: &[&Node]) -> Self {
         Self::start_with(registry, key, seeds, "")
     }
