@@ -50,6 +50,9 @@ pub(crate) fn saturate(pieces: impl TryInto<u8>) -> u8 {
     pieces.try_into().unwrap_or(u8::MAX)
 }
 
+/// The first renewal may need a new connection, whose handshake takes two more messages.
+const FIRST_LEASE_FACTOR: u32 = 3;
+
 /// Returns how long a lease lasts after a renewal. Its holder has as long as a silent peer.
 fn lease_time(cx: &Context) -> Duration {
     cx.config.lease * 2 + cx.timing.message_slack(cx.now)
@@ -214,7 +217,8 @@ impl Directory {
     }
 
     pub(crate) fn lease(&mut self, cx: &mut Context, scope: Scope, mask: Mask) {
-        let (blob, until) = (self.entry(scope.object), cx.now + Rule::Lease.limit(lease_time(cx)));
+        let blob = self.entry(scope.object);
+        let until = cx.now + Rule::Lease.limit(lease_time(cx) * FIRST_LEASE_FACTOR);
         blob.groups.entry(scope.group).or_default().lease(cx, scope.peer, mask, until);
         blob.neighbours.entry(cx, scope.peer).coming.extend(&mask.pieces(scope.group).collect());
         cx.emit(Command::Count(Incident::Lease));

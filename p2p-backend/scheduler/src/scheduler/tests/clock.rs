@@ -199,3 +199,12 @@ fn home_leases_past_a_slow_holder_unless_it_knows_another() {
         assert_eq!(only_leases(&commands), holders == 1, "{commands:?}");
     }
 }
+
+#[test]
+fn new_lease_outlasts_a_slow_handshake() {
+    let mut scheduler = settled(3);
+    let piece = ranked(&scheduler, 0).0;
+    scheduler.step(at(START), asked(other(1), 1, PieceRequest { backlog: 0, ..able_reader(piece) }));
+    assert!(scheduler.directory.is_leased(OBJECT.at(piece), at(START + 1400)));
+    assert!(!scheduler.directory.is_leased(OBJECT.at(piece), at(START + 1600)));
+}
