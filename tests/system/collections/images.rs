@@ -206,6 +206,8 @@ fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
     // A child of another test may hold the descriptor until it executes.
     node.until(|node| !has_open_file(&node.dir.join("here")))?;
     node.run(&["umount", "here"])?;
+    // The mount namespace of another test may have a copy of the mount, which ends with its directory.
+    std::fs::remove_dir(node.dir.join("here"))?;
     node.until(|node| node.refuses(&["umount", "here"], "nothing").is_ok() && node.entries("mounts").is_empty())
 }
 
