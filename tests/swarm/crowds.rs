@@ -140,8 +140,10 @@ fn one_sick_node_slows_no_other() {
 
 #[test]
 fn node_with_a_bad_route_to_the_registry_slows_no_other() {
-    for (seed, sickness) in
-        (0..seeds(6, 40)).flat_map(|seed| [(seed, Sickness::StuckRoute), (seed, Sickness::SlowRoute(1))])
+    // In the last five, readers meet the sick node. Those of 21 have no prompt read to compare it with.
+    for (seed, sickness) in (0..seeds(6, 40))
+        .chain([20, 21, 27, 34, 37])
+        .flat_map(|seed| [(seed, Sickness::StuckRoute), (seed, Sickness::SlowRoute(1))])
     {
         let case = Case::draw(seed).with(sickness);
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
