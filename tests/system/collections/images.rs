@@ -154,9 +154,12 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     trusting.await_sums()?;
 
     let stack = trusting.stack()?;
+    // The proof needs the true file. It must not end before the pull, which would then be refused.
+    site.hub.cdn.state().fault = Some(Fault::Down);
     ensure!(trusting.manifest("hf/hub/o/m", "main", &[])?.1 == lie, "the sums were not trusted");
     stack.cri().await?.pull(&format!("{}/hf/hub/o/m@{lie}", trusting.host)).await?;
     let volume = trusting.volume(&stack, "victim")?;
+    site.hub.cdn.state().fault = None;
     trusting
         .until(|_| stack.log().lines().any(|line| line.contains("false checksums") && line.contains("victim")))
         .with_context(|| stack.log())?;
