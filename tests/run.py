@@ -2,11 +2,13 @@
 """Builds the tests, fails on any warning, and runs the test programs side by side: most tests wait for other programs."""
 
 import argparse
+import contextlib
 import json
 import os
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
@@ -19,6 +21,7 @@ SYSTEM = ROOT / "tests/system"
 LONGEST = ["system", "backend", "mount", "snapshotter"]
 # The simulator keeps every core busy and has a clock of its own. It runs beside the others, on the time that they leave.
 BACKGROUND = "crowds"
+POLL_SECONDS = 0.5
 # The system tests that read the manual, the chart and the lists of tests.
 DOCUMENT_TESTS = ["manual::", "promises::", "chart::"]
 
@@ -103,7 +106,15 @@ def build(flags: list[str]) -> list[Program]:
     return sorted(programs, key=lambda it: (LONGEST + [it.name]).index(it.name))
 
 
-def run(program: Program, arguments: list[str]) -> Outcome:
+def raise_priority(pid: int) -> None:
+    """Ends the idle priority of a process. With it, any other busy program on the machine would keep it from ending."""
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        # Threads end at any time, and only root may raise a priority.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.sched_setscheduler(int(thread.name), os.SCHED_OTHER, os.sched_param(0))
+
+
+def run(program: Program, arguments: list[str], is_last: threading.Event) -> Outcome:
     defaults = {"RUST_TEST_THREADS": str(2 * len(os.sched_getaffinity(0))), "PROPTEST_RNG_SEED": "1"}
     # containerd, ctr and the registry have small heaps, and would collect them all the time.
     defaults["GOGC"] = "400"
@@ -114,7 +125,12 @@ def run(program: Program, arguments: list[str]) -> Outcome:
     # A file, which can be followed, and which a daemon that outlives its test cannot keep from ending.
     with tempfile.NamedTemporaryFile("w+", prefix=f"shoal-{program.name}-", suffix=".log", errors="replace") as log:
         print(f"tests: {program.name} is running, with its output in {log.name}\n", end="", flush=True)
-        status = subprocess.call(command, cwd=program.package, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(command, cwd=program.package, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        while priority and process.poll() is None:
+            if is_last.is_set():
+                raise_priority(process.pid)
+            time.sleep(POLL_SECONDS)
+        status = process.wait()
         log.seek(0)
         return Outcome(program, status, time.monotonic() - start, log.read())
 
@@ -139,13 +155,18 @@ def main() -> int:
     outcomes: list[Outcome] = []
     pool = ThreadPoolExecutor(options.jobs)
     background = ThreadPoolExecutor(1)
+    is_last = threading.Event()
+    if len(programs) == 1:
+        is_last.set()
     try:
         runs = []
         for program in programs:
             executor = background if program.name == BACKGROUND else pool
-            runs.append(executor.submit(run, program, filters.get(program.name, []) + options.arguments))
+            runs.append(executor.submit(run, program, filters.get(program.name, []) + options.arguments, is_last))
         for ended in as_completed(runs):
             outcomes.append(ended.result())
+            if len(outcomes) == len(programs) - 1:
+                is_last.set()
             print(f"tests: {outcomes[-1].program.name} has ended\n{outcomes[-1].output}", flush=True)
     finally:
         pool.shutdown(cancel_futures=True)
