@@ -24,6 +24,7 @@ mod state;
 mod stopwatch;
 mod storing;
 mod tombstones;
+mod uncached;
 mod uploads;
 pub(crate) mod verification;
 pub(crate) mod view;
@@ -219,6 +220,7 @@ impl Driver {
         while let Some(event) = state.events.pop_front() {
             if let Event::Lost { object, piece } = &event {
                 self.forget_proof(state, &object.0, *piece);
+                state.uncached.remove(*object, *piece);
             }
             if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
                 state.scheduler.cannot_store(self.now());
@@ -562,6 +564,7 @@ impl Driver {
         let Some(pin) = self.store.held(digest) else { return };
         for piece in pieces.iter() {
             pin.drop_piece(piece.into());
+            state.uncached.remove(Object(*digest), piece);
             self.attestations.forget(digest, piece);
             self.forget_proof(state, digest, piece);
         }

@@ -14,6 +14,7 @@ use super::peer_requests::{Arrived, PeerRequest};
 use super::piece_budget::{BUDGET, PieceBudget, WINDOW};
 use super::readers::LocalReader;
 use super::registry_reads::Read;
+use super::uncached::UncachedPieces;
 use super::uploads::{ResponsePart, ResponseWriter};
 use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
@@ -26,6 +27,7 @@ pub(super) struct DriverState {
     pub(super) events: VecDeque<Event>,
     pub(super) next: u64,
     pub(super) inflight: InflightPieces,
+    pub(super) uncached: UncachedPieces,
     pub(super) readers: BTreeMap<ReaderId, LocalReader>,
     pub(super) piece_budget: PieceBudget,
     pub(super) peer_requests: HashMap<OutgoingId, PeerRequest>,
@@ -45,6 +47,7 @@ impl DriverState {
             events: VecDeque::new(),
             next: 0,
             inflight: InflightPieces::default(),
+            uncached: UncachedPieces::default(),
             readers: BTreeMap::new(),
             piece_budget: PieceBudget::default(),
             peer_requests: HashMap::new(),

@@ -8,9 +8,10 @@ use nydus_scheduler::{Event, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer_requests::Arrived;
+use super::uncached::{self, UncachedPiece};
 use super::{Driver, DriverState};
 use crate::cache::inflight::FetchGroup;
-use crate::cache::pieces::{Claim, PieceSource};
+use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 
 /// A piece is written this long after its last bytes: on a busy machine the write would delay its readers.
@@ -70,6 +71,7 @@ impl Storer {
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }
+        let bytes = claim.inflight().clone();
         let write = self.driver.writes.begin();
         self.driver.tasks.spawn_blocking(move || {
             let _permits = permits;
@@ -83,8 +85,34 @@ impl Storer {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir"),
             }
-            own.driver.metrics.uncached.inc(); own.driver.state().scheduler.cannot_store(own.driver.now());
-            own.driver.feed(Event::Lost { object: Object(digest), piece });
+            own.driver.metrics.uncached.inc(); own.hold_for_peers(UncachedPiece { pin, piece, bytes });
         });
+    }
+
+    fn hold_for_peers(&self, piece: UncachedPiece) {
+        let state = &mut *self.driver.state();
+        state.scheduler.cannot_store(self.driver.now());
+        if !state.scheduler.has_peers() {
+            return self.report_lost(state, &piece);
+        }
+        let bytes = Arc::downgrade(&piece.bytes);
+        if let Some(oldest) = state.uncached.insert(piece) {
+            self.report_lost(state, &oldest);
+        }
+        let own = self.clone();
+        self.driver.tasks.spawn(async move {
+            tokio::time::sleep(uncached::LIFETIME).await;
+            let state = &mut *own.driver.state();
+            if let Some(expired) = bytes.upgrade().and_then(|bytes| state.uncached.take(&bytes)) {
+                own.report_lost(state, &expired);
+            }
+        });
+    }
+
+    fn report_lost(&self, state: &mut DriverState, UncachedPiece { pin, piece, .. }: &UncachedPiece) {
+        // A later copy may have been cached.
+        if !matches!(pin.look((*piece).into()), PieceLookup::Ready) {
+            self.driver.feed_all(state, [Event::Lost { object: Object(pin.digest()), piece: *piece }]);
+        }
     }
 }

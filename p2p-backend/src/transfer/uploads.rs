@@ -115,8 +115,11 @@ impl Uploader {
             state.abort_upload(id);
             return state.events.push_back(Event::Lost { object, piece });
         };
-        let inflight =
-            if let PieceLookup::Inflight(subscription) = pin.look(piece.into()) { Some(subscription) } else { None };
+        let inflight = match pin.look(piece.into()) {
+            PieceLookup::Inflight(subscription) => Some(subscription),
+            PieceLookup::Absent => state.uncached.subscribe(object, piece),
+            PieceLookup::Ready => None,
+        };
         inflight.iter().for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
         let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
         state.queue(id, ResponsePart::Piece { pin, _hold, piece, offset, inflight });

@@ -131,7 +131,8 @@ impl Checker {
 
     /// Blocks.
     fn drop_unless_proved(&self, pin: &Pin) {
-        let is_dropped = !self.verify_now(pin) || (pin.is_empty() && self.driver.store.fits(pin.size()));
+        let is_gone = || pin.is_empty() && !self.driver.state().uncached.has(Object(pin.digest()));
+        let is_dropped = !self.verify_now(pin) || (is_gone() && self.driver.store.fits(pin.size()));
         if !is_dropped && !pin.proved() {
             pin.registry_only.store(true, Ordering::Relaxed);
             let pieces = (0..pin.pieces()).filter_map(narrow).collect();

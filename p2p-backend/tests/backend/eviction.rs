@@ -9,6 +9,7 @@ use nydus_rafs::Algorithm;
 use nydus_scheduler::{Member, Object, Time, View, Zone};
 use nydus_test_support::mirror::Mirror;
 use nydus_test_support::registry::{MockRegistry, blob_path};
+use nydus_test_support::wait;
 
 use crate::node::{Node, ask, config};
 use crate::server::random_bytes;
@@ -39,6 +40,24 @@ fn small_caches_fail_no_read() {
         assert_eq!(nodes[0].metric("nydus_p2p_disk_usage_bytes"), 0);
         assert!((1..=12 << 20).contains(&nodes[1].metric("nydus_p2p_disk_usage_bytes")));
     }
+}
+
+#[test]
+fn nodes_without_room_share_pieces_from_memory() {
+    let content = random_bytes(6_000_000);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let nodes = cluster_with_quotas(&registry, "", &["0", "0", "0"]);
+    let read = |node: &Node| assert!(node.get(&path) == (200, content.to_vec()));
+    read(&nodes[0]);
+    read(&nodes[1]);
+    assert!(nodes[1].peer_bytes() > 0);
+    assert!(registry.sent() < 2 * content.len(), "the registry sent {} bytes", registry.sent());
+    assert!(nodes.iter().all(|node| node.metric("nydus_p2p_disk_usage_bytes") == 0));
+    for node in &nodes {
+        wait::until("the memory to be freed", || node.metric("nydus_p2p_blobs") == 0).unwrap();
+    }
+    read(&nodes[2]);
 }
 
 /// Prepares two nodes, of which the first is the home node of a small blob.
