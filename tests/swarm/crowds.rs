@@ -152,6 +152,16 @@ fn node_with_a_bad_route_to_the_registry_slows_no_other() {
 }
 
 #[test]
+fn small_crowd_is_nearly_as_fast_as_direct_reads() {
+    // Each of these blobs has other home nodes, and some have one for most of their groups.
+    for nodes in [4, 8] {
+        let scenario = Scenario { objects: 8, at_once: 1, ..Scenario::bench(nodes, 200, 0) };
+        let direct = f64::from(scenario.objects * (scenario.pieces << 20)) / scenario.rate as f64;
+        assert_limits(&scenario, seeds(1, 5), Limits { seconds: 1.3 * direct, ..Limits::of(&scenario) });
+    }
+}
+
+#[test]
 fn piece_crosses_zones_once() {
     let scenario = Scenario { zones: 2, ..Scenario::bench(16, 1000, 0) };
     assert_limits(&scenario, seeds(1, 5), Limits::of(&scenario));

@@ -175,7 +175,20 @@ impl Uploads {
 
     /// Takes a piece out of the queue, and returns the requests that were queued for it.
     pub(crate) fn dequeue(&mut self, at: Place) -> Vec<IncomingId> {
-        self.queue.remove_queued(at).into_iter().inspect(|id| self.unqueue(*id, at.piece)).collect()
+        let queued: Vec<IncomingId> = self.queue.queued_for(at).collect();
+        queued.iter().for_each(|id| self.dequeue_one(*id, at));
+        queued
+    }
+
+    /// The same for one request.
+    pub(crate) fn dequeue_one(&mut self, id: IncomingId, at: Place) {
+        self.queue.remove_queued(id, at);
+        self.unqueue(id, at.piece);
+    }
+
+    /// Returns the requests that are queued for a piece, in order.
+    pub(crate) fn queued_for(&self, at: Place) -> Vec<(IncomingId, Scope)> {
+        self.queue.queued_for(at).filter_map(|id| Some((id, self.get(id)?.scope))).collect()
     }
 
     /// Answers that a queued piece is no longer cached.

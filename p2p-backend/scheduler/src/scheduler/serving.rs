@@ -9,7 +9,7 @@ use crate::download::{Accepts, RegistryRead, Source};
 use crate::grid::{Mask, Object, PIECE, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
-use crate::protocol::{Frame, HaveMap, PASSES_OVER, PieceRequest, RequestMode, Size};
+use crate::protocol::{Frame, HaveMap, Holder, PASSES_OVER, PieceRequest, RequestMode, Size};
 use crate::scheduler::Scheduler;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
@@ -388,6 +388,25 @@ impl Scheduler {
         self.peers.health.sample_piece_time(took);
         self.directory.uploaded(scope, piece, self.cx.now);
         self.uploads.close_if_done(&mut self.cx, id);
+        self.hand_over(scope.object.at(piece), scope.peer);
+    }
+
+    /// Refers the last peers in the queue for a piece to its new holder, while that has much less to send. The home node of several
+    /// groups would otherwise still be uploading when all other links are idle.
+    fn hand_over(&mut self, at: Place, holder: Peer) {
+        let now = self.cx.now;
+        for (id, scope) in self.uploads.queued_for(at).into_iter().rev() {
+            let load = self.peers.health.load(&holder, now);
+            let is_idler = u32::from(self.uploads.backlog()) >= load.saturating_add(self.cx.config.backlog);
+            if is_idler && scope.mode == RequestMode::Home && self.may_refer(&holder, scope) {
+                self.uploads.dequeue_one(id, at);
+                self.peers.health.add_backlog(holder, 1, now);
+                let holders = vec![Holder { peer: holder, have: at.mask(), coming: Mask::NONE, backlog: 0 }];
+                self.cx.answer(id, Frame::Refer { mask: at.mask(), holders });
+                self.cx.emit(Command::Count(Incident::Referral));
+                self.uploads.close_if_done(&mut self.cx, id);
+            }
+        }
     }
 
     /// A read broke off within a piece. Its receivers lose their connections; queued requests wait again.

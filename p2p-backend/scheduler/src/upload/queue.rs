@@ -1,4 +1,4 @@
-//! The order and the limits of uploads: urgent pieces first, then round-robin by peer.
+//! The order and the limits of uploads: urgent pieces first, then those that are not being sent, then round-robin by peer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -89,7 +89,13 @@ impl UploadQueue {
             }
             return None;
         }
-        let next = *self.queued.iter().find(|(.., upload)| self.may_start(upload, &cx.config))?;
+        let mut startable = self.queued.iter().filter(|(.., upload)| self.may_start(upload, &cx.config)).peekable();
+        let first = *startable.peek()?;
+        // Receivers of different pieces can exchange them.
+        let unsent = startable
+            .take_while(|(urgency, ..)| *urgency == first.0)
+            .find(|(.., upload)| self.moving().all(|other| other.at != upload.at));
+        let next = *unsent.unwrap_or(first);
         self.queued.remove(&next);
         self.round = self.round.max(next.1);
         Some(next.2)
@@ -125,11 +131,13 @@ impl UploadQueue {
         self.last_round.remove(peer);
     }
 
-    pub(super) fn remove_queued(&mut self, at: Place) -> Vec<IncomingId> {
-        let removed = self.queued.iter().filter(|(.., upload)| upload.at == at).map(|(.., upload)| upload.incoming);
-        let removed = removed.collect();
-        self.queued.retain(|(.., upload)| upload.at != at);
-        removed
+    pub(super) fn remove_queued(&mut self, incoming: IncomingId, at: Place) {
+        self.queued.retain(|(.., upload)| upload.incoming != incoming || upload.at != at);
+    }
+
+    /// Returns the requests that are queued for a piece, in order.
+    pub(super) fn queued_for(&self, at: Place) -> impl Iterator<Item = IncomingId> {
+        self.queued.iter().filter(move |(.., upload)| upload.at == at).map(|(.., upload)| upload.incoming)
     }
 
     pub(super) fn receivers(&self, at: Place) -> Vec<IncomingId> {
