@@ -70,7 +70,9 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
     kept.for_each(|item| selection.blobs.retain(|blob| !item.blobs.contains(blob)));
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     let removed = released.urls.iter().map(|url| format!("removed {url}"));
-    let missed = unreached.iter().map(|node| format!("not reached: {node}; it deletes its copy when it is back"));
+    let missed = unreached.iter().map(|node| {
+        format!("not reached: {node}; it deletes its copy when it is back, unless it runs an older release")
+    });
     outcome.text = removed.chain(missed).map(|line| escape(&line) + "\n").collect::<String>() + &outcome.text;
     outcome.json["unreached"] = json!(unreached);
     outcome.json["removed"] = json!(released.urls);
