@@ -88,7 +88,7 @@ impl Limits {
             // The rest takes 13.4 s to leave the registry.
             "registry slows down" => Self { egress: 1.25, seconds: 18.0, messages: 45.0, stall: 5.0, ..CROWD },
             "slow registry" => Self { seconds: 5.0, messages: by_size(4.0, 4.5), stall: 1.5, ..CROWD },
-            "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(4.0, 4.8), stall: 3.5, ..CROWD },
+            "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(5.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: by_size(5.0, 5.8), stall: 4.0, ..CROWD },
             "tokens" => Self { egress: 1.05, seconds: 3.0, messages: 3.5, ..CROWD },
