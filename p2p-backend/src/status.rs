@@ -49,6 +49,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const FRESH_PER_MEMBER: Duration = Duration::from_millis(40);
 /// How long what has gone wrong once is shown.
 const RECENT: Duration = Duration::from_secs(900);
+const SLOW_ROUTE: &str =
+    "reads a registry much more slowly than its peers, which read for it; check its route and proxy";
 
 #[derive(Debug)]
 pub(crate) struct Status {
@@ -213,6 +215,7 @@ impl Status {
         problems.extend(self.overview.status().into_iter().flat_map(|diagnosis| diagnosis.problems));
         problems.extend(lock(&self.symptoms).observe(metrics));
         problems.extend(self.upstreams.links().problems());
+        problems.extend(self.driver.has_slow_route().then(|| SLOW_ROUTE.to_owned()));
         let mut blobs = Inspector::of(&self.store).list();
         blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
         let fetching =

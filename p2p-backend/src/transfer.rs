@@ -364,6 +364,11 @@ impl Driver {
         self.state().scheduler.slow_peers(self.now())
     }
 
+    /// Whether peers read a registry much faster than this node.
+    pub(crate) fn has_slow_route(&self) -> bool {
+        self.state().scheduler.has_slow_route(self.now())
+    }
+
     /// Whether readers of this node are waiting for pieces.
     pub(crate) fn has_demand(&self) -> bool {
         self.state().scheduler.has_demand()

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_swarm::limits::CROWD;
+use nydus_swarm::scenario::{Fault, SECOND};
 use nydus_swarm::sickness::{Case, Sickness};
 use nydus_swarm::{Limits, LivelockDetector, Outcome, Scenario, find_cycle};
 
@@ -148,6 +149,42 @@ fn node_with_a_bad_route_to_the_registry_slows_no_other() {
         let case = Case::draw(seed).with(sickness);
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
         assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
+    }
+}
+
+#[test]
+fn node_that_the_registry_alone_refuses_slows_no_other() {
+    // In the last two, readers ask it before they know that they can read.
+    for seed in (0..seeds(4, 30)).chain([12, 17]) {
+        for case in [Sickness::RateLimited, Sickness::ServerErrors].map(|sickness| Case::draw(seed).with(sickness)) {
+            let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
+            assert!(exceeded.is_empty(), "seed {seed}, {case:?}: {exceeded:?}");
+        }
+    }
+}
+
+#[test]
+fn sole_holder_is_left_only_if_it_is_slow() {
+    for seed in [0, 5, 6, 8, 9, 14] {
+        let run = |megabits| Case::draw(seed).with(Sickness::SlowHolder(megabits)).scenario(true).run(seed);
+        assert_eq!(run(200).egress, 0, "seed {seed}");
+        // One copy takes 13.4 s to pass the faster of these links.
+        for slow in [run(5), run(30)] {
+            assert!(slow.violations.is_empty(), "seed {seed}: {:?}", slow.violations);
+            assert!(slow.slowest_seconds() < 8.0, "seed {seed}: {} s", slow.slowest_seconds());
+            assert!(slow.egress_ratio() <= 1.05, "seed {seed}: {}x", slow.egress_ratio());
+        }
+    }
+}
+
+#[test]
+fn links_that_all_slow_down_cost_a_group_for_each_node() {
+    let faults = vec![(4 * SECOND, Fault::LinkRate(5))];
+    let scenario =
+        Scenario { objects: 12, at_once: 1, pieces: 6, faults, limit: 400 * SECOND, ..Scenario::bench(4, 100, 0) };
+    for (seed, outcome) in run(&scenario, seeds(2, 8)) {
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+        assert!(outcome.egress <= (12 * 6 + 4 * 4) << 20, "seed {seed}: {} MiB", outcome.egress >> 20);
     }
 }
 

@@ -36,6 +36,7 @@ impl World<'_> {
             }
             Fault::Sicken => self.sicken(at),
             Fault::RegistryRate(rate) => self.registry.link.rate = *rate,
+            Fault::LinkRate(megabits) => (0..self.nodes.len()).for_each(|node| self.shape(node, *megabits)),
             Fault::Heal => self.nodes.iter_mut().for_each(|node| node.side = 0),
             Fault::UpdateViews => self.update_views(false),
             Fault::Registry(registry_mode) => {

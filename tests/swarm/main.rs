@@ -26,9 +26,9 @@ struct Options {
     /// Draws a cluster with one sick node for each seed, instead of running scenarios.
     #[arg(long)]
     sick: bool,
-    /// With `--sick`: the fault is a route to the registry with so many Mbit/s, or with 0 a stuck one.
+    /// With `--sick`: the fault is not drawn, but `stuck`, `429`, `503`, `routeMBIT` or `holderMBIT`.
     #[arg(long, requires = "sick")]
-    route: Option<u64>,
+    fault: Option<Sickness>,
     /// Seeds.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
@@ -113,11 +113,8 @@ fn main() -> ExitCode {
 fn sick(options: &Options) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for seed in options.first..options.first + options.seeds {
-        let case = match options.route {
-            None => Case::draw(seed),
-            Some(0) => Case::draw(seed).with(Sickness::StuckRoute),
-            Some(megabits) => Case::draw(seed).with(Sickness::SlowRoute(megabits)),
-        };
+        let case = Case::draw(seed);
+        let case = options.fault.map_or(case, |sickness| case.with(sickness));
         let healthy = case.scenario(false).run(seed);
         let sick = Scenario { trace: options.trace, ..case.scenario(true) }.run(seed);
         sick.trace.iter().for_each(|line| println!("{line}"));

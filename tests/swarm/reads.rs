@@ -31,11 +31,12 @@ impl World<'_> {
     pub(crate) fn read(&mut self, node: usize, request: ReadRequest) {
         let ReadRequest { reading, object, pieces, offset, credential, .. } = request;
         let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
-        if self.nodes[node].sickness == Some(Sickness::NoRoute) {
+        let sickness = self.nodes[node].sickness;
+        if sickness == Some(Sickness::NoRoute) {
             self.schedule(self.now + CONNECT_CHECK, SimEvent::Work(node, Job::CannotConnect));
             return self.notify(self.now + CONNECT_TIMEOUT, node, Event::ReadEnded { reading, end: ReadEnd::Failed });
         }
-        if self.nodes[node].sickness.is_some() {
+        if sickness.is_some() {
             self.read_by_sick_nodes.extend(pieces.clone().map(|piece| (object, piece)));
         }
         self.registry.requests += 1;
@@ -50,13 +51,16 @@ impl World<'_> {
             (RegistryMode::RequiresToken, Credential::Caller(_)) if !self.nodes[node].authorized => {
                 Some(ReadEnd::Denied)
             }
-            _ if self.registry.is_rate_limited(self.now) => Some(ReadEnd::RateLimited(Duration::from_secs(1))),
+            _ if sickness == Some(Sickness::ServerErrors) => Some(ReadEnd::Failed),
+            _ if sickness == Some(Sickness::RateLimited) || self.registry.is_rate_limited(self.now) => {
+                Some(ReadEnd::RateLimited(Duration::from_secs(1)))
+            }
             _ => None,
         };
         if let Some(end) = end {
             return self.notify(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
         }
-        if self.nodes[node].sickness == Some(Sickness::StuckRoute) {
+        if sickness == Some(Sickness::StuckRoute) {
             let end = ReadEnd::TimedOut;
             return self.notify(self.now + STALL_TIMEOUT, node, Event::ReadEnded { reading, end });
         }

@@ -43,6 +43,8 @@ pub enum Fault {
     Registry(RegistryMode),
     /// Its link gets this many bytes per second.
     RegistryRate(u64),
+    /// The links of all nodes get so many Mbit/s.
+    LinkRate(u64),
     /// A node deletes everything.
     Evict {
         /// The node's number.

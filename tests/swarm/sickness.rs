@@ -1,10 +1,14 @@
 //! One sick node among healthy ones, and what it may cost them.
 
+use std::str::FromStr;
+
+use nydus_scheduler::Event;
 use nydus_scheduler::grid::{GROUP, PIECE};
+use nydus_scheduler::protocol::PieceAttestation;
 
 use crate::event::SimEvent;
 use crate::net::{Link, MEGABIT};
-use crate::node::{number, peer};
+use crate::node::{Stored, number, peer, sum};
 use crate::registry::RegistryMode;
 use crate::scenario::{Fault, SECOND};
 use crate::world::{World, object};
@@ -34,6 +38,28 @@ pub enum Sickness {
     SlowRoute(u64),
     /// The registry accepts its reads, and sends nothing.
     StuckRoute,
+    /// The registry answers it alone with 429.
+    RateLimited,
+    /// The registry answers it alone with 503.
+    ServerErrors,
+    /// It has the only copy, and a link of so many Mbit/s.
+    SlowHolder(u64),
+}
+
+impl FromStr for Sickness {
+    type Err = String;
+
+    /// Parses the faults that [`Case::draw`] leaves out.
+    fn from_str(name: &str) -> Result<Self, String> {
+        let megabits = |prefix| name.strip_prefix(prefix)?.parse().ok().filter(|megabits| *megabits > 0);
+        let sickness = match name {
+            "stuck" => Some(Self::StuckRoute),
+            "429" => Some(Self::RateLimited),
+            "503" => Some(Self::ServerErrors),
+            _ => megabits("route").map(Self::SlowRoute).or(megabits("holder").map(Self::SlowHolder)),
+        };
+        sickness.ok_or_else(|| "expected stuck, 429, 503, routeMBIT or holderMBIT".to_owned())
+    }
 }
 
 /// A cluster with one sick node.
@@ -122,9 +148,10 @@ impl World<'_> {
     pub(crate) fn sicken(&mut self, fault: usize) {
         for number in 0..self.nodes.len() {
             match self.nodes[number].sickness {
-                Some(Sickness::Slow(megabits)) => {
-                    self.up[number].rate = megabits * MEGABIT;
-                    self.down[number].rate = megabits * MEGABIT;
+                Some(Sickness::Slow(megabits)) => self.shape(number, megabits),
+                Some(Sickness::SlowHolder(megabits)) => {
+                    self.shape(number, megabits);
+                    self.fill_cache(number);
                 }
                 Some(Sickness::Paused) => self.nodes[number].asleep = self.scenario.limit + SECOND,
                 Some(Sickness::Stutters) => {
@@ -135,8 +162,25 @@ impl World<'_> {
                 Some(Sickness::SlowRoute(megabits)) => {
                     self.slow_routes.insert(number, Link::new(megabits * MEGABIT));
                 }
-                None | Some(Sickness::NoRoute | Sickness::StuckRoute) => {}
+                None
+                | Some(Sickness::NoRoute | Sickness::StuckRoute | Sickness::RateLimited | Sickness::ServerErrors) => {}
             }
+        }
+    }
+
+    pub(crate) fn shape(&mut self, node: usize, megabits: u64) {
+        self.up[node].rate = megabits * MEGABIT;
+        self.down[node].rate = megabits * MEGABIT;
+    }
+
+    fn fill_cache(&mut self, node: usize) {
+        let attestation = PieceAttestation { by: peer(node), sum: sum(0) };
+        let all = 0..self.scenario.pieces;
+        let size = Some(u64::from(all.end) * PIECE);
+        for name in 0..self.scenario.objects {
+            self.nodes[node].disk.extend(all.clone().map(|piece| ((name, piece), Stored { taint: 0, attestation })));
+            let pieces = all.clone().map(|piece| (piece, attestation)).collect();
+            self.step(node, Event::Restored { object: object(name), size, pieces, sealed: true });
         }
     }
 

@@ -162,7 +162,10 @@ impl<'s> World<'s> {
         for number in 0..scenario.nodes {
             let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
             let join = self.joins(number);
-            self.schedule(scenario.epoch + join + within, SimEvent::Work(number, Job::Begin));
+            // A holder reports to the home nodes first.
+            let reports =
+                if matches!(scenario.sickness, Some(Sickness::SlowHolder(_))) { crate::scenario::SECOND } else { 0 };
+            self.schedule(scenario.epoch + join + reports + within, SimEvent::Work(number, Job::Begin));
             self.unfinished += usize::from(self.nodes[number].counts());
         }
         for (at, _) in scenario.faults.iter().enumerate() {

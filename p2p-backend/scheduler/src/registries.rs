@@ -25,6 +25,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const RECOVERY: Duration = Duration::from_secs(3);
 /// Home nodes that must report a backoff to confirm it.
 const BACKOFF_QUORUM: usize = 2;
+/// A registry that has sent bytes so recently does not shut this node out, and other nodes would fare no better.
+const SERVED: Duration = Duration::from_secs(1);
+/// Leases that a node in backoff can save up.
+const MAX_TRIAL_LEASES: u32 = 4;
 /// The first estimate of a prefetch read: a group at 1 Gbit/s, and a round trip.
 const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
@@ -46,6 +50,10 @@ pub(crate) struct Registries {
 #[derive(Debug, Default)]
 struct Registry {
     backoff: Option<Time>,
+    /// The first of its current series of backoffs.
+    failing_since: Time,
+    /// When it has last begun to send a piece to this node.
+    last_bytes: Time,
     /// The backoff that home nodes report, some of those nodes, and the time of the last report.
     reported: Option<Time>,
     witnesses: BTreeSet<Peer>,
@@ -59,6 +67,15 @@ struct Registry {
     piece_time: Duration,
     /// A peer has read it much faster.
     slow_until: Time,
+    /// The registry may refuse this node alone. Each backoff allows one lease to find that out, and each leased piece that arrives another.
+    trial_leases: u32,
+}
+
+impl Registry {
+    /// Counts the peers that have just reported a backoff, up to the quorum.
+    fn witnesses(&self, now: Time) -> usize {
+        if now.since(self.reported_at) < RECOVERY { self.witnesses.len() } else { 0 }
+    }
 }
 
 /// Splits an origin into registry and repository.
@@ -91,7 +108,41 @@ impl Registries {
 
     pub(crate) fn back_off(&mut self, origin: &Origin, wait: Duration, now: Time) {
         let registry = self.entry(origin);
+        if registry.backoff.is_none_or(|until| until + RECOVERY <= now) {
+            registry.failing_since = now;
+        }
+        if registry.backoff.is_none_or(|until| until <= now) && now.since(registry.last_bytes) >= SERVED {
+            registry.trial_leases = registry.trial_leases.max(1);
+        }
         registry.backoff = registry.backoff.max(Some(now + wait.min(MAX_BACKOFF)));
+    }
+
+    /// Whether this node is in backoff, or was a moment ago.
+    pub(crate) fn has_failed(&self, origin: &Origin, now: Time) -> bool {
+        self.backoff(origin, now - RECOVERY).is_some()
+    }
+
+    /// Whether this node has just begun to fail, as the only one that it knows of.
+    pub(crate) fn begins_to_fail_alone(&self, origin: &Origin, now: Time) -> bool {
+        self.has_trial_lease(origin, now)
+            && self.get(origin).is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
+    }
+
+    /// Whether this node is in backoff, knows of no peer that is, and may let one try.
+    pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| {
+            registry.backoff > Some(now) && registry.trial_leases > 0 && registry.witnesses(now) == 0
+        })
+    }
+
+    pub(crate) fn take_trial_lease(&mut self, origin: &Origin) {
+        let left = &mut self.entry(origin).trial_leases;
+        *left = left.saturating_sub(1);
+    }
+
+    pub(crate) fn add_trial_leases(&mut self, origin: &Origin, count: u32) {
+        let left = &mut self.entry(origin).trial_leases;
+        *left = MAX_TRIAL_LEASES.min(*left + count);
     }
 
     pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, wait: Duration, now: Time) {
@@ -116,7 +167,7 @@ impl Registries {
     pub(crate) fn registry_health(&self, origin: &Origin, now: Time) -> RegistryHealth {
         let Some(registry) = self.get(origin) else { return RegistryHealth::None };
         let recent = |at| now.since(at) < RECOVERY;
-        match if recent(registry.reported_at) { registry.witnesses.len() } else { 0 } {
+        match registry.witnesses(now) {
             witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
                 RegistryHealth::Confirmed
             }
@@ -143,6 +194,10 @@ impl Registries {
         self.get(origin).is_some_and(|registry| registry.slow_until > now)
     }
 
+    pub(crate) fn has_any_slow_route(&self, now: Time) -> bool {
+        self.by_name.values().any(|registry| registry.slow_until > now)
+    }
+
     pub(crate) fn mark_in_reach(&mut self, origin: &Origin) {
         self.entry(origin).out_of_reach_until = Time::default();
     }
@@ -160,8 +215,11 @@ impl Registries {
         self.entry(origin).stuck_until = now + STUCK;
     }
 
-    pub(crate) fn has_sent_bytes(&mut self, origin: &Origin) {
-        self.entry(origin).stuck_until = Time::default();
+    pub(crate) fn has_sent_bytes(&mut self, origin: &Origin, now: Time) {
+        let registry = self.entry(origin);
+        registry.stuck_until = Time::default();
+        registry.last_bytes = now;
+        registry.trial_leases = 0;
     }
 
     /// Whether it is out of reach, stuck or slow.

@@ -218,6 +218,11 @@ impl Scheduler {
             .collect()
     }
 
+    /// Whether this node leaves a registry to its peers, because one of them has read it much faster.
+    pub fn has_slow_route(&self, now: Time) -> bool {
+        self.registries.has_any_slow_route(now)
+    }
+
     /// Whether pieces are being fetched for a reader of this node that is no prefetch.
     pub fn has_demand(&self) -> bool {
         self.requests.in_use(&self.reads, Urgency::Demand) > 0

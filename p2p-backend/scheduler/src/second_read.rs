@@ -56,7 +56,7 @@ impl SecondReads {
 
     pub(crate) fn advance(&mut self, time: Duration, receivers: u32) {
         self.receivers = receivers;
-        self.delay = if receivers > 0 { self.delay + time } else { Duration::ZERO };
+        self.delay = if receivers > 0 { self.delay + time } else { self.delay.saturating_sub(time) };
     }
 
     pub(crate) fn is_in_crowd(&self) -> bool {

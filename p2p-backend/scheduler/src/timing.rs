@@ -87,6 +87,17 @@ impl Timing {
         self.pace.add(took, None);
     }
 
+    /// The link has changed, so its earlier samples no longer count.
+    pub(crate) fn restart_pace(&mut self, took: Duration) {
+        self.pace = Median::default();
+        self.sample_pace(took);
+    }
+
+    /// The next sample begins now.
+    pub(crate) fn discard_sample(&mut self) {
+        self.sample = (0, Duration::ZERO);
+    }
+
     pub(crate) fn sample_round_trip(&mut self, peer: Peer, took: Duration) {
         self.round_trip.add(took.min(MAX_DELAY), Some(peer));
     }
@@ -102,6 +113,11 @@ impl Timing {
     /// Returns the usual piece time, or a guess until it is measured.
     pub(crate) fn pace(&self) -> Duration {
         self.pace.value.unwrap_or(UNKNOWN_PIECE_TIME)
+    }
+
+    /// Returns the shortest recent piece time.
+    pub(crate) fn best_pace(&self) -> Duration {
+        self.pace.samples.iter().map(|(time, _)| *time).min().unwrap_or(UNKNOWN_PIECE_TIME)
     }
 
     fn sampled(&self, least: u64) -> Option<Duration> {

@@ -163,6 +163,10 @@ impl OutgoingRequest {
         self.mask
     }
 
+    pub(crate) fn is_answered(&self) -> bool {
+        !matches!(self.stage, Stage::Requested { .. })
+    }
+
     pub(crate) fn sent(&self) -> Time {
         self.times.sent
     }

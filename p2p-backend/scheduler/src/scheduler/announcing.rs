@@ -147,6 +147,7 @@ impl Scheduler {
                 && self.directory.admit(from, object, group, !have.is_empty() && self.catalog.has_room_for(object))
             {
                 self.track(object);
+                self.credit_trial_leases(update);
                 if self.directory.apply(&self.cx, from, update) {
                     self.peers.health.made_progress(&from, self.cx.config.deadline * 2, now);
                 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::context::Timer;
-use crate::download::{Backoff, OutgoingRequest, RETRY, RegistryRead, Wait};
+use crate::download::{Backoff, OutgoingRequest, Promise, RETRY, RegistryRead, Wait};
 use crate::grid::{Object, PIECE};
 use crate::place::{Place, Scope};
 use crate::rules::Rule;
@@ -135,6 +135,13 @@ impl Scheduler {
 
     /// A peer that alone is late must not slow the pace by which it is judged.
     pub(super) fn sample_pace(&mut self, took: Duration) {
+        // Then the cause is not one peer, and this node could do no better.
+        let is_general = self.passes_peers_over()
+            || self.clock.transfers > 1
+            || self.reads.iter().any(|read| read.receiving().is_some());
+        if is_general && took > self.cx.timing.pace() * RECEIVERS {
+            return self.cx.timing.restart_pace(took);
+        }
         let has_suspect = self.can_compare() && self.peers.lateness.debtors(self.patience() / 4) == 1;
         if !has_suspect || took < self.cx.timing.pace() {
             self.cx.timing.sample_pace(took);
@@ -203,8 +210,17 @@ impl Scheduler {
         }
         let now = self.cx.now;
         self.peers.lateness.pass_over(peer, now);
+        self.cx.timing.discard_sample();
         self.directory.revoke_leases(&peer);
-        self.cancel_where(Backoff::Busy(now), |request| request.scope.peer == peer);
+        // A peer that waits for such a piece gets it from there.
+        let is_behind = |request: &OutgoingRequest| {
+            request.promise == Promise::Relaying
+                && request.receiving().is_none()
+                && request.scope.places(request.mask()).any(|at| self.passes_holder_over(at))
+        };
+        for id in self.requests.matching(|request| request.scope.peer == peer || is_behind(request)) {
+            self.cancel(id, Backoff::Busy(now));
+        }
         self.downloads.wake_all();
     }
 
@@ -235,7 +251,8 @@ impl Scheduler {
             || self.registries.is_out_of_reach(origin, now)
             || !self.cx.config.reads(origin)
             || self.are_readers_refused(at);
-        if lacks_registry && !self.directory.holders(at).any(|holder| self.usable(holder)) {
+        let is_awaited = download.has_readers() || self.uploads.waiters(at).next().is_some();
+        if is_awaited && lacks_registry && !self.directory.holders(at).any(|holder| self.usable(holder)) {
             self.peers.lateness.recall(now);
             self.downloads.update(at, |download| download.attempts.searched = false);
         }
@@ -244,6 +261,14 @@ impl Scheduler {
     /// A registry that is only said to be late is not.
     pub(super) fn is_in_backoff(&self, object: Object) -> bool {
         self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
+    }
+
+    /// Whether this node knows only of slow holders of a piece.
+    pub(super) fn passes_holder_over(&self, at: Place) -> bool {
+        let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
+        let knows_only_slow = || self.directory.holders(at).next().is_some() && self.directory.holders(at).all(is_slow);
+        self.passes_peers_over()
+            && (self.downloads.is(at, |download| download.attempts.has_slow_holder) || knows_only_slow())
     }
 
     pub(super) fn passes_peers_over(&self) -> bool {

@@ -8,11 +8,12 @@ use crate::download::{Accepts, Backoff, Download, Mandate, RETRY};
 use crate::grid::{GROUP, Mask, Object};
 use crate::place::{Place, Scope};
 use crate::port::{IncomingId, OutgoingId};
-use crate::protocol::{Frame, Holder, PASSES_OVER, RequestMode, Urgency};
+use crate::protocol::{Frame, Holder, HolderUpdate, Origin, PASSES_OVER, RequestMode, Urgency};
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
 use crate::time::Time;
 use crate::upload::IncomingRequest;
+use crate::view::Peer;
 
 /// How long a node counts as unfit after its disk was full or hung.
 const UNFIT: Duration = Duration::from_secs(5);
@@ -109,6 +110,29 @@ impl Scheduler {
         can_read
     }
 
+    /// The same during a backoff, as far as its budget allows: a limit by address or a broken proxy concerns this node alone.
+    pub(super) fn lease_on_trial(&mut self, at: Place, origin: &Origin) -> bool {
+        let leases = self.registries.has_trial_lease(origin, self.cx.now)
+            && self.downloads.is(at, |download| download.urgency() == Urgency::Demand)
+            && self.leave_to_waiter(at);
+        if leases {
+            self.registries.take_trial_lease(origin);
+        }
+        leases
+    }
+
+    /// Precedes a report's change of the directory. Leased pieces in it show that the registry serves other nodes.
+    pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
+        let now = self.cx.now;
+        let origin = self.catalog.origin(update.object);
+        if self.registries.has_failed(origin, now) {
+            let read = self.directory.live_leases(update.object, update.group, now).and(update.have);
+            // Twice as many, so that blobs of one piece do not go one by one.
+            self.registries.add_trial_leases(origin, 2 * read.len());
+            self.downloads.wake_all();
+        }
+    }
+
     /// Reports that pieces do not reach the disk, which is full or hangs.
     pub fn cannot_store(&mut self, now: Time) {
         self.unfit_until = now + UNFIT;
@@ -117,7 +141,9 @@ impl Scheduler {
     fn is_unfit(&self, object: Object) -> bool {
         let now = self.cx.now;
         let origin = self.catalog.origin(object);
-        self.unfit_until > now || self.registries.has_bad_route(origin, now)
+        self.unfit_until > now
+            || self.registries.has_bad_route(origin, now)
+            || self.registries.backoff(origin, now).is_some()
     }
 
     /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.
@@ -157,8 +183,10 @@ impl Scheduler {
         let is_home = is_first_home || below == PASSES_OVER;
         // It has followed a referral to a slow peer, from which this node would get the pieces no faster.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
-        let holders =
-            |at: Place| self.directory.holders(at).filter(|holder| self.usable(holder)).collect::<BTreeSet<_>>().len();
+        let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
+        let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);
+        let helps = |holder: &&Peer| self.usable(holder) && Some(**holder) != slow_home;
+        let holders = |at: Place| self.directory.holders(at).filter(helps).collect::<BTreeSet<_>>().len();
         let is_held = scope.places(missing).any(|at| holders(at) > usize::from(passes_holder_over));
         if below == PASSES_OVER {
             // This node may still be asking the slow home node for an earlier request.
@@ -166,7 +194,7 @@ impl Scheduler {
             idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
         }
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
-        let may_lease = (mode == RequestMode::Home || passes_holder_over) && !is_held && is_home && !missing.is_empty() && self.usable(&peer)
+        let may_lease = (mode == RequestMode::Home || passes_holder_over || would_ask_slow_home) && !is_held && is_home && !missing.is_empty() && self.usable(&peer)
 && !self.is_unranged(object) && !(self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx))
 && scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now) )
 // A registry in backoff gets requests from one home node, not from each reader.
@@ -177,8 +205,8 @@ impl Scheduler {
         } else {
             // A peer that took more than its share would hold the only copies, and all others would queue there.
             let only_adds_hop = load == 0 && self.readers.of(object, |_| true).is_empty();
-            let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
-            only_adds_hop || would_ask_slow_home
+
+            only_adds_hop || would_ask_slow_home || passes_holder_over
         };
         if may_lease && is_faster {
             self.grant_lease(id, scope, missing);

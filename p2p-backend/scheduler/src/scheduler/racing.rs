@@ -19,6 +19,8 @@ const LATE: Duration = Duration::from_millis(200);
 const UPSTREAM_PATIENCE: Duration = Duration::from_millis(250);
 /// The same for a holder, which spares the registry.
 const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
+/// Piece times until the first copies of a healthy first holder have spread, besides two for each reader.
+const SPREAD_PIECES: u32 = 8;
 /// Any number of nodes may wait for a silent registry. Their second reads follow each other at this interval.
 const TURN: Duration = Duration::from_millis(50);
 
@@ -37,6 +39,7 @@ impl Scheduler {
         // On a full link one connection can go without bytes for so long.
         let starvation = self.own_piece_time(late.scope.object) * 2 * receivers;
         let patience = match late.receiving() {
+            _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(late.scope.object)),
             Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
             // The peer has waited before it said so.
@@ -54,6 +57,7 @@ impl Scheduler {
     }
 
     /// Returns the newest late request, unless several sources are late: those have a common cause.
+    /// If that is a first holder, it is the request to that.
     fn sole_late_request(&self) -> Option<&OutgoingRequest> {
         let now = self.cx.now;
         let late = || {
@@ -62,10 +66,37 @@ impl Scheduler {
                 has_reached_source && request.urgency == Urgency::Demand && now.since(request.sent()) >= LATE
             })
         };
+        let is_cause =
+            |request: &&OutgoingRequest| now.since(request.sent()) >= LATE && self.is_to_first_holder(request);
+        if let Some(cause) = self.requests.iter().filter(is_cause).last() {
+            return Some(cause);
+        }
         let newest = late().last()?;
         let is_sole = late().all(|request| request.scope.peer == newest.scope.peer)
             && !self.reads.iter().any(|read| now.since(read.started) >= LATE);
         is_sole.then_some(newest)
+    }
+
+    /// Returns the only peer that had a blob before its readers came. Whatever they exchange has passed its link.
+    fn first_holder(&self, object: Object) -> Option<Peer> {
+        let pieces = self.catalog.get(object).size.pieces()?;
+        let neighbours = self.directory.neighbours(object).iter();
+        let mut holders = neighbours
+            .filter(|(peer, other)| other.read_at.is_none() && other.have.len() == pieces && self.usable(peer));
+        let (first, _) = holders.next()?;
+        holders.next().is_none().then_some(*first)
+    }
+
+    fn is_to_first_holder(&self, request: &OutgoingRequest) -> bool {
+        request.urgency == Urgency::Demand
+            && request.is_answered()
+            && !request.is_ping
+            && self.first_holder(request.scope.object) == Some(request.scope.peer)
+    }
+
+    fn spread_time(&self, object: Object) -> Duration {
+        let readers = self.directory.neighbours(object).iter().filter(|(_, other)| other.read_at.is_some()).count();
+        self.own_piece_time(object) * (SPREAD_PIECES + 2 * readers as u32)
     }
 
     /// Estimates among how many nodes a peer divides its link. It states no backlog within a piece, so one that streams may have a crowd.
@@ -77,7 +108,8 @@ impl Scheduler {
             && self.peers.health.stated_backlog(&peer) <= own + 1
             && self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
         let others = self.peers.view().members().len().saturating_sub(1);
-        if is_sole { 1 } else { others.min(self.cx.config.uploads) as u32 }
+        // The receivers of a first holder exchange its pieces, so each gets all that it sends.
+        if is_sole || self.is_to_first_holder(late) { 1 } else { others.min(self.cx.config.uploads) as u32 }
     }
 
     fn turn(&self) -> u32 {
@@ -125,6 +157,8 @@ impl Scheduler {
     /// Zero for a sole reader without an estimate: a race is its only way to get one.
     fn own_piece_time(&self, object: Object) -> Duration {
         match self.registries.piece_time(self.catalog.origin(object)) {
+            // The usual pace is that of the holder.
+            Duration::ZERO if self.can_compare() && self.first_holder(object).is_some() => self.cx.timing.best_pace(),
             Duration::ZERO if self.can_compare() || self.second_reads.is_in_crowd() => self.cx.timing.pace(),
             // Its own reads may have shared the link.
             measured => measured.min(self.cx.timing.pace()),

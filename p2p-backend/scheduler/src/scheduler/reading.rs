@@ -179,11 +179,15 @@ impl Scheduler {
             self.drop_from_read(id, at);
             self.return_lease(at);
             self.downloads.wake(at.object);
-            // They ask again, and may have learnt meanwhile that they can read.
-            if !self.uploads.waiters(at).any(|(_, request)| request.can_read) {
-                self.dismiss_waiters(at);
-                self.abandon_unless_needed(at);
-            }
+            self.dismiss_unable_waiters(at);
+        }
+    }
+
+    /// They ask again, and may have learnt meanwhile that they can read.
+    fn dismiss_unable_waiters(&mut self, at: Place) {
+        if !self.uploads.waiters(at).any(|(_, request)| request.can_read) {
+            self.dismiss_waiters(at);
+            self.abandon_unless_needed(at);
         }
     }
 
@@ -241,7 +245,7 @@ impl Scheduler {
         }
         if are_first && read.request.upstream == Upstream::Registry {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
-            self.registries.has_sent_bytes(&read.request.origin);
+            self.registries.has_sent_bytes(&read.request.origin, self.cx.now);
         }
         let Some(download) = self.downloads.get_mut(at) else { return };
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
@@ -353,6 +357,7 @@ impl Scheduler {
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
         let (&ReadRequest { object, credential, ref origin, .. }, now) = (&read.request, self.cx.now);
         let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
+
         let keeps_leases = match end {
             // They are passed on to a waiting peer.
             ReadEnd::Denied => is_own && read.places().any(|at| self.has_credential(at)),
@@ -404,5 +409,8 @@ impl Scheduler {
         }
         lessors.into_iter().for_each(|(home, group)| self.report(home, [((object, group), false)]));
         hopeless.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
+        if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
+            read.places().for_each(|at| self.dismiss_unable_waiters(at));
+        }
     }
 }

@@ -31,8 +31,7 @@ const PING: u32 = MAX_PIECES - 1;
 impl Scheduler {
     /// Requests a piece, and those of its group that need the same source.
     pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
-        let passes_holder_over =
-            self.passes_peers_over() && self.downloads.is(at, |download| download.attempts.has_slow_holder);
+        let passes_holder_over = self.passes_holder_over(at);
         let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral)
             && (passes_holder_over || self.passes_home_over(at));
         self.start_clock();
@@ -486,7 +485,7 @@ impl Scheduler {
         }
     }
 
-    fn cancel(&mut self, id: OutgoingId, backoff: Backoff) {
+    pub(super) fn cancel(&mut self, id: OutgoingId, backoff: Backoff) {
         let Some(request) = self.requests.get(id) else { return };
         self.cx.emit(Command::Cancel { outgoing: id });
         request.scope.places(request.mask()).for_each(|at| self.give_back(id, at, backoff));

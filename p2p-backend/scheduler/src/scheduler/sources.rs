@@ -12,7 +12,7 @@ use crate::download::{Accepts, BUSY_RETRY, Backoff, Download, Mandate, Provenanc
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
 use crate::protocol::{Origin, RequestMode, Urgency};
-use crate::registries::{Registries, UNRANGED_TIMEOUT_FACTOR};
+use crate::registries::{Registries, RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
@@ -289,11 +289,15 @@ impl Scheduler {
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(origin, credential, candidates));
         }
-        if self.registries.has_bad_route(&origin, now) && self.leave_to_waiter(at) {
+        if (self.registries.has_bad_route(&origin, now) && self.leave_to_waiter(at)) || self.lease_on_trial(at, &origin)
+        {
             return self.downloads.get(at).map(|_| Plan::Wait(now + BUSY_RETRY));
         }
+        // One peer's backoff may be its own, and holds up only the reads in its place.
+        let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
+            && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
         let download = self.downloads.get(at)?;
-        let backoff = if download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
+        let backoff = if !is_unaffected && download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
             Registries::any_backoff
         } else {
             Registries::backoff

@@ -89,6 +89,7 @@ fn home_believes_a_lost_race_only_if_its_read_is_late() {
         let notice = PieceRequest { mode: RequestMode::CachedOnly, below: PASSES_OVER, ..request.clone() };
         assert_eq!(stops_a_read(&scheduler.step(now, asked(other(1), 2, notice))), is_late);
         assert_eq!(only_leases(&scheduler.step(now, asked(other(2), 3, request))), is_late);
+        assert_eq!(scheduler.has_slow_route(now), is_late);
     }
 }
 
