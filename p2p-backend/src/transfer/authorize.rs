@@ -27,6 +27,15 @@ use crate::upstream::Call;
 /// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);
 
+/// What a probe does if the registry states no size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WithoutSize {
+    Fail,
+    ReadAll,
+    /// Pieces are in flight, and may bring it.
+    AwaitPeers,
+}
+
 /// The reader of a caller that is not authorized yet.
 struct EarlyReader<'d> {
     driver: &'d Arc<Driver>,
@@ -78,13 +87,21 @@ impl Authorizer {
     ) -> Result<(u64, Held), Arc<UpstreamError>> {
         let _wait = Stopwatch::start(&self.driver.metrics.waits.access, context);
         // A request that came through a mirror must not share a check that may be waiting for that mirror.
-        if let Some(first) = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context))
+        let first = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context));
+        if first.is_some() && context.whole && self.driver.start_gate.holds(context) {
+            match self.probe(context, WithoutSize::Fail).await {
+                // Each node of a forming cluster would read the whole blob to learn its size.
+                Err(error) if matches!(*error, UpstreamError::Unsized { .. }) => self.driver.start_gate.opened().await,
+                probed => return Ok((probed?, Held::new())),
+            }
+        }
+        if let Some(first) = first
             && !self.driver.start_gate.holds(context)
             && let Some(granted) = self.authorize_reading(context, &first).await?
         {
             return Ok(granted);
         }
-        Ok((self.probe(context, false).await?, Held::new()))
+        Ok((self.probe(context, WithoutSize::ReadAll).await?, Held::new()))
     }
 
     /// None if the registry still has to state the size.
@@ -184,22 +201,27 @@ impl Authorizer {
             match read {
                 Some(answered) => answered.cancelled().await,
                 // The readers get the result from the scheduler.
-                None => return drop(self.probe(&context, true).await),
+                None => return drop(self.probe(&context, WithoutSize::AwaitPeers).await),
             }
         }
     }
 
-    /// Asks the upstreams, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
-    async fn probe(&self, context: &FetchContext, asks_peers: bool) -> Result<u64, Arc<UpstreamError>> {
+    /// Asks the upstreams, and reports the result to the scheduler.
+    async fn probe(&self, context: &FetchContext, without_size: WithoutSize) -> Result<u64, Arc<UpstreamError>> {
         let access = context.access.clone();
         let object = context.access.object;
         let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
-        let takes_all = self.driver.state().scheduler.takes_unranged(object);
+        let takes_all = without_size != WithoutSize::Fail && self.driver.state().scheduler.takes_unranged(object);
         let call = Call { size, takes_all, authorizes: true, ..context.call() };
         let mut probed = self.driver.upstreams.probe().size(&call, context.no_peer).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
-            if asks_peers && let Some(size) = self.size_from_peers(object).await {
+            if without_size == WithoutSize::Fail {
+                return probed.map_err(Arc::new);
+            }
+            if without_size == WithoutSize::AwaitPeers
+                && let Some(size) = self.size_from_peers(object).await
+            {
                 self.driver.feed(Event::Checked { access, verdict: Verdict::Granted });
                 return Ok(size);
             }

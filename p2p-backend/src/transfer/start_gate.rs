@@ -35,6 +35,13 @@ impl StartGate {
         can_wait(context) && self.pending().is_some()
     }
 
+    /// Returns when it holds no caller any more.
+    pub(super) async fn opened(&self) {
+        if let Some(formed) = self.pending() {
+            formed.wait().await;
+        }
+    }
+
     /// Returns when a caller may fetch these pieces. Cancel-safe.
     pub(super) async fn pass(&self, context: &FetchContext, pin: &Pin, pieces: Range<u64>) {
         let Some(formed) = self.pending() else { return };
