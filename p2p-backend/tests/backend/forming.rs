@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use nydus_registry::registry::head::AWAITED;
 use nydus_test_support::process::free_port;
-use nydus_test_support::registry::MockRegistry;
+use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
 
 use crate::node::{Node, ask};
@@ -27,6 +27,21 @@ fn pull_waits_for_missing_seed() {
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(node.get(&path), (200, b"a layer".to_vec())));
         wait::until("a read of the registry", || registry.sent() > 0).unwrap();
+        assert!(begin.elapsed() >= FORMING);
+    });
+}
+
+#[test]
+fn pull_of_blob_without_size_waits_too() {
+    let registry = MockRegistry::start();
+    let content = random_bytes(3 << 20);
+    let path = registry.blob("some/repo", &content);
+    registry.set(Mode::NoLength);
+    let begin = Instant::now();
+    let node = start_without_seed(&registry);
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(node.get(&path) == (200, content.to_vec())));
+        node.wait_for_log(&["spooling the whole blob"]);
         assert!(begin.elapsed() >= FORMING);
     });
 }
