@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::grid::{Object, Pieces};
 use crate::place::Place;
-use crate::protocol::{MAX_OBJECTS, Origin};
+use crate::protocol::{MAX_OBJECTS, Origin, Sum};
 use crate::time::Time;
 use crate::view::Peer;
 use attestations::Attestations;
@@ -33,9 +33,9 @@ pub(crate) struct Blob {
     pub(crate) size_hint: Option<SizeClaim>,
     pub(crate) registry: RegistryRecord,
     pub(crate) attestations: Attestations,
-    /// After a mismatch of the whole: the peers whose attestations the registry contradicts, each with a piece. They are guilty only
-    /// once the registry's own bytes have matched.
-    pub(crate) accused: Option<BTreeMap<Peer, u32>>,
+    /// After a mismatch of the whole: the peers whose attestations the registry contradicts, each with a piece and the sum that was read.
+    /// They are guilty only once the whole has matched with those bytes.
+    pub(crate) accused: Option<BTreeMap<Peer, (u32, Sum)>>,
     /// Since when it is no longer advertised, and due to be deleted.
     pub(crate) withdrawn: Option<Time>,
     origin: Origin,

@@ -52,6 +52,10 @@ impl Attestations {
         refuted.map_or(Finding::Consistent, |before| Finding::Guilty(before.by, Misbehavior::FalseAttestation))
     }
 
+    pub(crate) fn sum(&self, piece: u32) -> Option<Sum> {
+        self.cached.get(&piece).map(|record| record.attestation.sum)
+    }
+
     pub(crate) fn suspect(&mut self, piece: u32) {
         self.suspects.extend(self.cached.remove(&piece).map(|record| (piece, record.attestation)));
     }

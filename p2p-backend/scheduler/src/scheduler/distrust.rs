@@ -1,7 +1,5 @@
 //! Checks what peers deliver, and what follows when it is wrong. Every reason for a quarantine is here.
 
-use std::collections::BTreeMap;
-
 use crate::catalog::{BlobSize, Finding};
 use crate::download::{Accepts, Backoff, RETRY, Received};
 use crate::grid::{Check, Object, Pieces};
@@ -92,8 +90,10 @@ impl Scheduler {
 
     pub(super) fn verified(&mut self, object: Object) {
         self.track(object).mark_verified();
-        for (peer, piece) in self.catalog.entry(object).accused.take().unwrap_or_default() {
-            self.quarantine(peer, Misbehavior::FalseAttestation, object.at(piece));
+        for (peer, (piece, sum)) in self.catalog.entry(object).accused.take().unwrap_or_default() {
+            if self.catalog.get(object).attestations.sum(piece) == Some(sum) {
+                self.quarantine(peer, Misbehavior::FalseAttestation, object.at(piece));
+            }
         }
         self.cx.emit(Command::Trust { object, pieces: self.catalog.get(object).have().clone() });
     }
@@ -101,7 +101,8 @@ impl Scheduler {
     /// Corrupt pieces are read from the registry, which reveals a false attestation.
     pub(super) fn corrupt(&mut self, object: Object, pieces: &Pieces) {
         if self.catalog.get(object).size.pieces() == Some(pieces.len()) {
-            self.catalog.entry(object).accused = Some(BTreeMap::new());
+            // A reader may report the same mismatch after the check, when the first pieces have been read again.
+            self.catalog.entry(object).accused.get_or_insert_default();
         }
         self.doubt_size(object);
         pieces.iter().for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
@@ -114,8 +115,11 @@ impl Scheduler {
             let attested: Vec<u32> = blob.have().iter().filter(|piece| !blob.is_proved(*piece)).collect();
             attested.into_iter().for_each(|piece| self.replace(at.object.at(piece), Accepts::RegistryOnly));
         } else if let Finding::Guilty(peer, misbehavior) = *finding {
-            match &mut self.catalog.entry(at.object).accused {
-                Some(accused) if misbehavior == Misbehavior::FalseAttestation => _ = accused.insert(peer, at.piece),
+            let sum = self.catalog.get(at.object).attestations.sum(at.piece);
+            match self.catalog.entry(at.object).accused.as_mut().zip(sum) {
+                Some((accused, sum)) if misbehavior == Misbehavior::FalseAttestation => {
+                    accused.insert(peer, (at.piece, sum));
+                }
                 _ => self.quarantine(peer, misbehavior, at),
             }
         }

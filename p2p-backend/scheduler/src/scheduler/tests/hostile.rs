@@ -194,6 +194,28 @@ fn peer_is_blamed_for_a_mismatch_only_once_the_registry_is_right() {
 }
 
 #[test]
+fn accusation_outlasts_a_second_mismatch_if_its_read_was_right() {
+    for (true_sum, has_lied) in [([2; 32], true), ([1; 32], false)] {
+        let mut scheduler = new_scheduler(Config::default());
+        let now = at(100_000);
+        scheduler.step(now, view(&[other(1)]));
+        let pieces = vec![(0, protocol::PieceAttestation { by: other(1), sum: [1; 32] })];
+        scheduler.step(now, Event::Restored { object: OBJECT, size: Some(PIECE), pieces, sealed: false });
+        let mut want = want(1, 0..1, Urgency::Demand, None);
+        if let Event::Want { size, .. } = &mut want {
+            *size = Some(PIECE);
+        }
+        scheduler.step(now, want);
+        for sum in [[2; 32], true_sum] {
+            let reading = reading(&scheduler.step(now, Event::Corrupt { object: OBJECT, pieces: (0..1).into() }));
+            scheduler.step(now, Event::ReadPiece { reading, piece: 0, sum });
+        }
+        let commands = scheduler.step(now, Event::Verified { object: OBJECT });
+        assert_eq!(commands.iter().any(|command| matches!(command, Command::Quarantine { .. })), has_lied);
+    }
+}
+
+#[test]
 fn quarantined_node_reads_past_its_home_after_slow_pieces() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
