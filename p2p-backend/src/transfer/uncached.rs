@@ -10,7 +10,7 @@ use super::piece_budget::BUDGET;
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::store::Pin;
 
-/// They count against the budget of callers, who keep the other half.
+/// They count against the read-ahead budget, half of which stays free.
 const CAPACITY: usize = BUDGET as usize / 2;
 /// The nodes of a crowd are less far apart.
 pub(super) const LIFETIME: Duration = Duration::from_secs(5);
