@@ -87,11 +87,10 @@ async fn second_node_prefetches_the_first_nodes_start_for_the_next_tag() -> Resu
     let next = cluster.push("two", vec![file("unread", &unread[..]), file("renamed", &read[..])]).await?;
     let one = cluster.join(&first)?;
     ensure!(std::fs::read(one.mounted.path.join("read"))? == read);
-    let has_document = || {
-        std::fs::read_dir(one.dir.join("p2p/documents"))
-            .is_ok_and(|mut all| all.any(|it| it.is_ok_and(|it| it.file_name() != "new")))
-    };
-    one.mirror.until("the profile", has_document)?;
+    let blob = first.manifest["layers"][0]["digest"].as_str().unwrap_or_default();
+    let path = format!("/v2/app/profiles/{blob}?ns={}", cluster.registry.host);
+    let has_profile = || one.mirror.get(&path, &[]).map(|answer| answer.status == 200 && !answer.body.is_empty());
+    one.mirror.until("the profile", has_profile)?;
 
     let mut two = cluster.join(&next)?;
     two.mounted.process.wait_until(|| allocated(&two.dir.join("cache")) >= read.len() as u64)?;
