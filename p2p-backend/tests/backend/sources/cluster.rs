@@ -29,8 +29,9 @@ fn cold_crowd_fetches_each_byte_once() {
     }
     let origins = Origins::start();
     let hub = &origins.hub;
-    // Four Python clients can keep one node from running for most of a second. Its peers would pass it over, and read its share again.
-    let nodes = cluster(&vec![format!("peer_timeout = \"5s\"\n{}", origins.sources()); 4]);
+    // Four Python clients can keep one node from running for most of a second. Its peers would pass it over or end its leases, and read
+    // its share again.
+    let nodes = cluster(&vec![format!("peer_timeout = \"5s\"\nlease = \"5s\"\n{}", origins.sources()); 4]);
     let (public, gated) = (model(1, 24 * MIB), model(2, 24 * MIB));
     hub.server.state().finds_callers = true;
     hub.push("org/public", &public);
