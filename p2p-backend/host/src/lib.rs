@@ -1,6 +1,7 @@
 //! What all programs of Shoal need of their machine. It is internal to Shoal, and may change in any release.
 #![forbid(unsafe_code)]
 
+pub mod buffer;
 pub mod input;
 pub mod mounts;
 pub mod private;
@@ -8,3 +9,4 @@ pub mod space;
 pub mod sync;
 pub mod text;
 pub mod uncached;
+pub mod window;

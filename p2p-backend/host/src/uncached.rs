@@ -1,24 +1,101 @@
 //! Reads and writes that leave no pages in the page cache. The reader of bulk data has its own copy there.
 //!
 //! Each call takes the first that the file system accepts: `RWF_DONTCACHE` (Linux 6.14), whose writes do not wait for the disk;
-//! `O_DIRECT`; ordinary I/O. Pages that are cached already are used, and stay.
+//! `O_DIRECT`; ordinary I/O. Reads leave the pages that are cached already.
+//!
+//! Direct I/O takes a fraction of the processor time, so it comes first for as long as the disk is fast.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2};
+
+use crate::buffer::{ALIGNMENT, Buffer};
+use crate::sync::lock;
 
 /// Shorter transfers gain no memory that is worth a trip to the disk.
 pub const MIN_SIZE: usize = 128 << 10;
 
 const DONTCACHE: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x80);
-/// Of offsets, lengths and buffers in direct I/O.
-const ALIGNMENT: usize = 4096;
+/// Bytes per second below which waiting for the disk could limit a download.
+const FAST_WRITES: f64 = 500e6;
+/// The same for reads, which lose the kernel's read-ahead.
+const FAST_READS: f64 = 800e6;
+/// A shorter read needs that read-ahead.
+const MIN_DIRECT_READ: usize = 1 << 20;
+/// When direct I/O is so far behind its rate, it comes second for a while.
+const MAX_LAG: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+static WRITES: Mutex<Pace> = Mutex::new(Pace::new(FAST_WRITES));
+static READS: Mutex<Pace> = Mutex::new(Pace::new(FAST_READS));
+
+/// How the direct I/O of this process compares with a rate.
+#[derive(Debug)]
+struct Pace {
+    rate: f64,
+    lag: Duration,
+    last_end: Option<Instant>,
+}
+
+impl Pace {
+    const fn new(rate: f64) -> Self {
+        Self { rate, lag: Duration::ZERO, last_end: None }
+    }
+
+    fn is_fast(&mut self, now: Instant) -> bool {
+        if self.last_end.is_some_and(|end| now >= end + RETRY_AFTER) {
+            *self = Self::new(self.rate);
+        }
+        self.lag < MAX_LAG
+    }
+
+    fn record(&mut self, bytes: usize, began: Instant, ended: Instant, run_delay: Duration) {
+        // Concurrent calls wait for each other.
+        let took = ended.saturating_duration_since(self.last_end.map_or(began, |end| end.max(began)));
+        self.lag = (self.lag + took.saturating_sub(run_delay))
+            .saturating_sub(Duration::from_secs_f64(bytes as f64 / self.rate));
+        self.last_end = Some(ended);
+    }
+}
+
+/// Returns whether `direct` was run and has succeeded. Otherwise another way reports an error that is not about direct I/O.
+fn try_direct(pace: &Mutex<Pace>, bytes: usize, direct: impl FnOnce() -> io::Result<()>) -> bool {
+    let began = Instant::now();
+    if !lock(pace).is_fast(began) {
+        return false;
+    }
+    let delay_before = run_delay();
+    let is_done = direct().is_ok();
+    if is_done {
+        let delay =
+            run_delay().zip(delay_before).map_or(Duration::ZERO, |(after, before)| after.saturating_sub(before));
+        lock(pace).record(bytes, began, Instant::now(), delay);
+    }
+    is_done
+}
+
+/// Returns how long this thread has waited for a processor, if the kernel counts that. A busy machine needs direct I/O most, and must
+/// not be taken for a slow disk.
+fn run_delay() -> Option<Duration> {
+    let mut line = [0; 64];
+    let length = File::open("/proc/thread-self/schedstat").ok()?.read_at(&mut line, 0).ok()?;
+    str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
+}
 
 /// Writes all of `bytes` at `offset`.
 pub fn write(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    if try_direct(&WRITES, bytes.len(), || write_direct(file, bytes, offset)) {
+        return Ok(());
+    }
+    write_behind(file, bytes, offset)
+}
+
+fn write_behind(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     match pwritev2(file, &[IoSlice::new(bytes)], offset, DONTCACHE) {
         Ok(written) => file.write_all_at(&bytes[written..], offset + written as u64),
         // Ordinary I/O reports an error that is not about direct I/O.
@@ -31,6 +108,10 @@ pub fn write(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
 
 /// Fills `buffer` from `offset` on.
 pub fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let suits = buffer.len() >= MIN_DIRECT_READ && is_aligned(buffer, offset);
+    if suits && try_direct(&READS, buffer.len(), || read_direct(file, buffer, offset)) {
+        return Ok(());
+    }
     match preadv2(file, &mut [IoSliceMut::new(buffer)], offset, DONTCACHE) {
         Ok(read) => file.read_exact_at(&mut buffer[read..], offset + read as u64),
         Err(Errno::OPNOTSUPP | Errno::NOSYS) if read_cached(file, buffer, offset) => Ok(()),
@@ -51,15 +132,24 @@ pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
 fn write_direct(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     let head = ((offset.next_multiple_of(ALIGNMENT as u64) - offset) as usize).min(bytes.len());
     let tail = head + (bytes.len() - head) / ALIGNMENT * ALIGNMENT;
-    with_aligned(tail - head, |blocks| {
-        blocks.copy_from_slice(&bytes[head..tail]);
-        open_direct(file, true)?.write_all_at(blocks, offset + head as u64)
-    })?;
+    let direct = open_direct(file, true)?;
+    let blocks = &bytes[head..tail];
+    if is_aligned(blocks, offset + head as u64) {
+        direct.write_all_at(blocks, offset + head as u64)?;
+    } else {
+        with_aligned(blocks.len(), |aligned| {
+            aligned.copy_from_slice(blocks);
+            direct.write_all_at(aligned, offset + head as u64)
+        })?;
+    }
     file.write_all_at(&bytes[..head], offset)?;
     file.write_all_at(&bytes[tail..], offset + tail as u64)
 }
 
 fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    if is_aligned(buffer, offset) {
+        return open_direct(file, false)?.read_exact_at(buffer, offset);
+    }
     let skip = (offset % ALIGNMENT as u64) as usize;
     with_aligned((skip + buffer.len()).next_multiple_of(ALIGNMENT), |blocks| {
         let read = open_direct(file, false)?.read_at(blocks, offset - skip as u64)?;
@@ -75,9 +165,11 @@ fn open_direct(file: &File, write: bool) -> io::Result<File> {
 }
 
 fn with_aligned<T>(length: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
-    let mut memory = vec![0; length + ALIGNMENT];
-    let start = memory.as_ptr().addr().next_multiple_of(ALIGNMENT) - memory.as_ptr().addr();
-    work(&mut memory[start..start + length])
+    work(Buffer::with_capacity(length).grow(length))
+}
+
+fn is_aligned(bytes: &[u8], offset: u64) -> bool {
+    [bytes.as_ptr().addr(), bytes.len(), offset as usize].iter().all(|number| number.is_multiple_of(ALIGNMENT))
 }
 
 #[cfg(test)]
@@ -88,8 +180,38 @@ mod tests {
     type Read = fn(&File, &mut [u8], u64) -> io::Result<()>;
 
     #[test]
+    fn slow_disk_is_not_waited_for() {
+        for (micros, run_delay, direct_writes) in [(500, 0, 1000), (8000, 7500, 1000), (8000, 0, 15)] {
+            let mut pace = Pace::new(800e6);
+            let mut now = Instant::now();
+            let mut written = 0;
+            while written < 1000 && pace.is_fast(now) {
+                let ended = now + Duration::from_micros(micros);
+                pace.record(1 << 20, now, ended, Duration::from_micros(run_delay));
+                now = ended;
+                written += 1;
+            }
+            assert_eq!(written, direct_writes);
+            assert!(pace.is_fast(now + RETRY_AFTER));
+        }
+    }
+
+    #[test]
+    fn aligned_read_sees_bytes_that_are_not_on_the_disk_yet() {
+        let file = tempfile::tempfile().unwrap();
+        let bytes = Vec::from_iter((0..2 * MIN_DIRECT_READ).map(|at| (at % 251) as u8));
+        file.write_all_at(&bytes, 0).unwrap();
+        with_aligned(MIN_DIRECT_READ, |buffer| {
+            read(&file, buffer, ALIGNMENT as u64).unwrap();
+            assert!(*buffer == bytes[ALIGNMENT..][..MIN_DIRECT_READ]);
+            let beyond = read(&file, buffer, (bytes.len() - ALIGNMENT) as u64);
+            assert_eq!(beyond.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        });
+    }
+
+    #[test]
     fn any_range_round_trips_beside_ordinary_io() {
-        let methods: [(Write, Read); 2] = [(write, read), (write_direct, read_direct)];
+        let methods: [(Write, Read); 2] = [(write_behind, read), (write_direct, read_direct)];
         for (write, read) in methods {
             let (file, mut model) = (tempfile::tempfile().unwrap(), vec![1; 300_001]);
             file.write_all_at(&model, 0).unwrap();

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use nydus_control::offload::{Listing, Name, PIECE, Request};
 use nydus_control::socket::plain::{StoredBlob, StoredImage};
+use nydus_host::buffer::Buffer;
 use nydus_host::{input, text, uncached};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::registry::{MAX_MANIFEST, Reference};
@@ -181,7 +182,9 @@ async fn describe(
 fn read_piece((file, size): &(File, u64), piece: u64) -> io::Result<Vec<u8>> {
     let start = piece.saturating_mul(PIECE);
     let mut bytes = vec![0; size.saturating_sub(start).min(PIECE) as usize];
-    uncached::read(file, &mut bytes, start).map(|()| bytes)
+    let read = uncached::read(file, &mut bytes, start);
+    Buffer::release_unused();
+    read.map(|()| bytes)
 }
 
 fn sums(path: &Path) -> io::Result<Vec<[u8; 32]>> {
