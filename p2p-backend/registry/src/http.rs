@@ -15,6 +15,7 @@
 
 mod authorities;
 mod body;
+mod bulk;
 mod certificates;
 mod contact;
 mod curves;
@@ -22,6 +23,7 @@ mod environment;
 mod error;
 mod lanes;
 mod pools;
+mod precedence;
 mod public;
 mod resolver;
 mod steps;
@@ -33,11 +35,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use nydus_host::sync::lock;
 use reqwest::{Method, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 
 pub use body::Body;
+#[doc(hidden)]
+pub use bulk::{BULK, Bulk};
 #[doc(hidden)]
 pub use certificates::{CertificateFile, Certificates};
 #[doc(hidden)]
@@ -55,7 +60,23 @@ pub use tunnel::Stream;
 use environment::Environment;
 use error::{certificate_error, connect_reason, is_unacknowledged, root_cause};
 use lanes::{Kind, Lane, Lanes};
+use precedence::Precedence;
 use resolver::Resolver;
+
+/// How a pool treats its connections.
+#[derive(Debug, Clone, Copy)]
+struct Tuning {
+    /// Unread bytes of a response over HTTP/2. They are in memory.
+    stream_window: u32,
+    idle_timeout: Duration,
+}
+
+impl Tuning {
+    /// Load balancers silently drop idle connections after 60 s.
+    const SHARED: Self = Self { stream_window: 4 << 20, idle_timeout: Duration::from_secs(45) };
+    /// A bulk transfer has dozens of connections, and a server that limits their number would shut other nodes out.
+    const BULK: Self = Self { stream_window: 2 << 20, idle_timeout: Duration::from_secs(1) };
+}
 
 /// The timeouts for the phases of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -146,6 +167,7 @@ struct Inner {
     /// For the proxy of a tunnel, which is always verified.
     proxy_tls: ClientConfig,
     lanes: Arc<Lanes>,
+    precedence: Precedence,
     environment: Environment,
     /// Whether the rule of `public` applies.
     is_public_only: bool,
@@ -190,6 +212,7 @@ impl Http {
             tls,
             proxy_tls,
             lanes: Arc::default(),
+            precedence: Precedence::default(),
             environment,
             is_public_only,
             socket,
@@ -231,6 +254,10 @@ impl Http {
     /// restricted, only a host on loopback can lead there.
     #[doc(hidden)]
     pub async fn send_for(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
+        self.0.precedence.send(request, |request| self.send_once(own, request, limit).boxed()).await
+    }
+
+    async fn send_once(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         let url = request.url().clone();
         if !self.0.options.reach.covers_url(&url) {
             return Err(HttpError::Forbidden { host: authority(&url) });
@@ -260,7 +287,14 @@ impl Http {
             Method::GET | Method::HEAD => request.try_clone(),
             _ => None,
         };
-        let lane = self.lane(kind)?;
+        let bulk = Bulk::current();
+        let lane = match bulk {
+            Some(_) if self.0.lanes.are_queued() => {
+                self.0.lanes.unshared(kind.fresh(), || self.build(kind.fresh(), Tuning::BULK))?
+            }
+            Some(_) => self.0.lanes.unshared(kind, || self.build(kind, Tuning::BULK))?,
+            None => self.lane(kind)?,
+        };
         let wait = lane.wait(limit);
         let sending = async {
             let error = match lane.client.execute(request).await {
@@ -270,6 +304,7 @@ impl Http {
                         // The network has dropped the other idle connections too, to any host, and each would cost the same wait.
                         lane.retire();
                     }
+                    lane.make_room();
                     self.failure(&url, kind, &error)
                 }
             };
@@ -288,7 +323,8 @@ impl Http {
         };
         wait.complete();
         let (mut response, lane) = outcome?;
-        response.extensions_mut().insert(lane);
+        bulk.inspect(|bulk| bulk.note(response.status()));
+        response.extensions_mut().insert(lane.answered());
         Ok(response)
     }
 
@@ -361,10 +397,10 @@ impl Http {
     }
 
     fn lane(&self, kind: Kind) -> Result<Lane, HttpError> {
-        self.0.lanes.get(kind, || self.build(kind))
+        self.0.lanes.get(kind, || self.build(kind, Tuning::SHARED))
     }
 
-    fn build(&self, kind: Kind) -> Result<reqwest::Client, HttpError> {
+    fn build(&self, kind: Kind, tuning: Tuning) -> Result<reqwest::Client, HttpError> {
         let refuse = |error: reqwest::Error| HttpError::Client(root_cause(&error));
         let HttpOptions { proxy, timeouts, reach, .. } = &self.0.options;
         let mut builder = reqwest::Client::builder()
@@ -378,9 +414,8 @@ impl Http {
             .tcp_keepalive(Duration::from_secs(15))
             // A dead connection must be detected while there is still time to retry on another.
             .tcp_user_timeout(timeouts.stall / 3)
-            // Below the 60 s after which load balancers silently drop idle connections.
-            .pool_idle_timeout(Duration::from_secs(45))
-            .http2_initial_stream_window_size(4 << 20)
+            .pool_idle_timeout(tuning.idle_timeout)
+            .http2_initial_stream_window_size(tuning.stream_window)
             .http2_initial_connection_window_size(16 << 20)
             .http2_keep_alive_interval(Duration::from_secs(5))
             .http2_keep_alive_timeout(timeouts.stall)

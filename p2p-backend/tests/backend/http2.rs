@@ -9,7 +9,8 @@ use h2::server::{Connection, SendResponse};
 use h2::{Reason, RecvStream};
 use http::{Request, Response};
 use nydus_backend::http::Timeouts;
-use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::http::Bulk;
 use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::digest;
 use tokio::net::TcpStream;
@@ -234,4 +235,23 @@ async fn silent_connection_is_retired_after_cancel() {
         }
     }
     assert_eq!(next.expect("a new connection").unwrap(), expected());
+}
+
+#[tokio::test]
+async fn bulk_requests_have_their_own_connections() {
+    let Some(server) = Server::start(&[]).await else { return };
+    let client = server.client();
+    let digest = digest(&sample(1000));
+    let request = BlobRequest::range(0..1000);
+    for _ in 0..2 {
+        let mut open = Vec::new();
+        for _ in 0..3 {
+            open.push(client.blob("a", &digest, &request).await.unwrap());
+            open.push(Bulk::default().of(client.blob("a", &digest, &request)).await.unwrap());
+        }
+        for stream in open {
+            assert_eq!(stream.read(1000).await.unwrap(), sample(1000));
+        }
+        assert_eq!(server.connections(), 1 + 3);
+    }
 }

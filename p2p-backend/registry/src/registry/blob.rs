@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT_ENCODING, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_host::buffer::Buffer;
 use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
@@ -23,7 +24,7 @@ use reqwest::{Response, Url};
 use super::head::{self, BodyError, BodyPlan};
 use super::redirect::is_redirect;
 use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, Traffic, name};
-use crate::http::{Body, loggable};
+use crate::http::{Body, Bulk, loggable};
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
 pub type Progress<'p> = &'p (dyn Fn(&[u8]) + Sync);
@@ -164,26 +165,37 @@ impl BlobStream {
         self.read_with_progress(limit, &|_| {}).await
     }
 
-    pub(crate) async fn read_with_progress(
+    pub(crate) async fn read_with_progress(self, limit: u64, progress: Progress<'_>) -> Result<Bytes, RegistryError> {
+        // The declared length is untrusted, so the initial allocation is capped.
+        let expected = self.want.unwrap_or(0).min(4 << 20) as usize;
+        if Bulk::current().is_some() {
+            self.read_into(Buffer::with_capacity(expected), Buffer::extend_from_slice, limit, progress)
+                .await
+                .map(Bytes::from_owner)
+        } else {
+            self.read_into(Vec::with_capacity(expected), Vec::extend_from_slice, limit, progress).await.map(Bytes::from)
+        }
+    }
+
+    async fn read_into<B: AsRef<[u8]>>(
         mut self,
+        mut held: B,
+        append: fn(&mut B, &[u8]),
         limit: u64,
         progress: Progress<'_>,
-    ) -> Result<Bytes, RegistryError> {
+    ) -> Result<B, RegistryError> {
         let too_long = |url: &str| RegistryError::too_large(url, "this blob", limit);
         if self.want.is_some_and(|want| want > limit) {
             return Err(too_long(&self.url));
         }
-        // The declared length is untrusted, so the initial allocation is capped.
-        let expected = self.want.unwrap_or(0).min(4 << 20);
-        let mut held = BytesMut::with_capacity(usize::try_from(expected).unwrap_or(0));
         while let Some(piece) = self.next().await? {
-            held.extend_from_slice(&piece);
-            if held.len() as u64 > limit {
+            append(&mut held, &piece);
+            if held.as_ref().len() as u64 > limit {
                 return Err(too_long(&self.url));
             }
-            progress(&held);
+            progress(held.as_ref());
         }
-        Ok(held.freeze())
+        Ok(held)
     }
 }
 

@@ -19,7 +19,7 @@ use super::host::HostAccess;
 use super::priority::PREFETCH_STALL_TIMEOUT;
 use super::{Avoid, Priority, Urgency};
 use crate::error::Failure;
-use crate::http::{HttpError, Step, step};
+use crate::http::{BULK, Bulk, HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError};
 use crate::store;
@@ -380,6 +380,9 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         Urgency::Demand => "6",
     };
     map.insert(PRIORITY, HeaderValue::from_static(priority));
+    if Bulk::current().is_some() {
+        map.insert(BULK, HeaderValue::from_static("1"));
+    }
     match avoid {
         Avoid::Nothing => {
             map.insert("x-dragonfly-use-p2p", HeaderValue::from_static("true"));
