@@ -23,6 +23,8 @@ pub struct Call {
     pub dismissed: Mask,
     /// The request, until it has arrived.
     pub request: Option<Box<PieceRequest>>,
+    /// It is part of a bulk transfer.
+    pub is_bulk: bool,
     /// The requester has cancelled it.
     pub left: bool,
     /// The serving node has written, or queued, the end of the response.

@@ -52,6 +52,7 @@ impl World<'_> {
             group,
             promised: Mask::NONE,
             dismissed: Mask::NONE,
+            is_bulk: self.nodes[from].scheduler.requests_in_bulk(request.object),
             request: Some(Box::new(if self.scenario.encode { recode(&request) } else { request })),
             left: false,
             closed: false,
@@ -107,6 +108,9 @@ impl World<'_> {
         let (from, to) = (call.from, call.to);
         self.streams.insert(id, Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)));
         self.nodes[to].requests_received += 1;
+        if call.is_bulk {
+            self.nodes[to].scheduler.mark_as_bulk(IncomingId(id));
+        }
         // A request carries the sender's address.
         self.nodes[to].known_peers.insert(from);
         let attack = self.nodes[to].attack;

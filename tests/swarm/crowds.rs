@@ -267,3 +267,37 @@ fn livelock_is_detected_and_described() {
     let found = found.expect("the livelock is detected");
     assert!(found.starts_with("7 us: livelock after 11000 events; most frequent: 667 times a tick"), "{found}");
 }
+
+#[test]
+fn sole_reader_of_an_object_store_opens_many_ranges() {
+    let scenario = Scenario { idle: 3, ..Scenario::cloud(4, 1024) };
+    for (_, outcome) in assert_limits(&scenario, 2, Limits::of(&scenario)) {
+        assert!(outcome.open_requests >= 32, "{}", outcome.open_requests);
+        assert_eq!(outcome.requests, 256);
+    }
+}
+
+#[test]
+#[ignore = "takes minutes: make test-all"]
+fn crowd_fills_links_of_25_gigabits() {
+    let scenario = Scenario::cloud(32, 4096);
+    for (_, outcome) in assert_limits(&scenario, 1, Limits::of(&scenario)) {
+        assert!(scenario.link_used(&outcome) >= 0.8, "{}", scenario.link_used(&outcome));
+    }
+}
+
+#[test]
+fn faults_cost_a_wide_window_no_more_egress() {
+    for name in ["kill homes", "429", "registry down", "tokens"] {
+        let scenario = Scenario { pieces: 256, ..named(10, name) };
+        assert_limits(&scenario, 1, Limits { seconds: f64::MAX, messages: f64::MAX, ..Limits::of(&scenario) });
+    }
+}
+
+#[test]
+fn wide_windows_on_a_slow_uplink_read_nothing_twice() {
+    let scenario = Scenario { objects: 3, registry_rate: 31_250_000, segment: 64 << 10, ..Scenario::cloud(8, 256) };
+    let outcome = scenario.run(0);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    assert!(outcome.egress_ratio() <= 1.01, "{}", outcome.egress_ratio());
+}

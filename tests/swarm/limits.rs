@@ -41,6 +41,8 @@ impl Limits {
             name if name.starts_with("bench") => Self::of_bench(scenario),
             // Larger clusters need more steps until every node has a source.
             _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
+            // The window takes about a second to grow.
+            "cloud" => Self { egress: 1.05, seconds: 2.0 + f64::from(scenario.pieces) / 2000.0, ..CROWD },
             "same instant" => Self { seconds: by_size(2.2, 3.0), messages: 4.0, stall: by_size(1.5, 1.7), ..CROWD },
             // A chain of waiting peers can have several dead ones, which time out one after the other.
             "kill homes" | "kill homes early" if scenario.nodes >= 1000 => {

@@ -41,6 +41,9 @@ struct Options {
     /// Bytes per second of each node's link.
     #[arg(long)]
     rate: Option<u64>,
+    /// MiB of each blob. The limits on time stay those of the usual size.
+    #[arg(long)]
+    pieces: Option<u32>,
     /// Bytes of a segment, the unit of transmission.
     #[arg(long)]
     segment: Option<u64>,
@@ -61,6 +64,7 @@ fn main() -> ExitCode {
             // This is slow for many nodes, so it must be selected by name.
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
             .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
+            .chain((!name.is_empty()).then(|| Scenario::cloud(options.nodes, 4096)))
             .filter(|scenario| scenario.name.contains(name.as_str()))
             .collect();
     }
@@ -68,13 +72,14 @@ fn main() -> ExitCode {
     for mut scenario in scenarios {
         scenario.rate = options.rate.unwrap_or(scenario.rate);
         scenario.segment = options.segment.unwrap_or(scenario.segment);
+        scenario.pieces = options.pieces.unwrap_or(scenario.pieces);
         scenario.trace = options.trace;
         for seed in options.first..options.first + options.seeds {
             let begin = std::time::Instant::now();
             let outcome = scenario.run(seed);
             outcome.trace.iter().for_each(|line| println!("{line}"));
             println!(
-                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} throttled) uploaded {} {:?} {:?} in {:.1?}",
+                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} throttled, {} at once) uploaded {} {:?} {:?} in {:.1?}",
                 scenario.name,
                 outcome.egress_ratio(),
                 outcome.least_egress(),
@@ -86,6 +91,7 @@ fn main() -> ExitCode {
                 outcome.busiest,
                 outcome.requests,
                 outcome.refused,
+                outcome.open_requests,
                 outcome.max_uploaded >> 20,
                 outcome.causes,
                 outcome.events,
@@ -93,6 +99,9 @@ fn main() -> ExitCode {
             );
             if options.kinds {
                 println!("  {:?}", outcome.kinds);
+            }
+            if scenario.connection_rate.is_some() {
+                println!("  the second half used {:.0} % of the link", 100.0 * scenario.link_used(&outcome));
             }
             if scenario.zones > 1 {
                 println!("  {:.2} times the bytes went between zones", outcome.crossings());
@@ -115,6 +124,7 @@ fn sick(options: &Options) -> ExitCode {
     for seed in options.first..options.first + options.seeds {
         let case = Case::draw(seed);
         let case = options.fault.map_or(case, |sickness| case.with(sickness));
+        let case = options.pieces.map_or(case, |pieces| case.with_pieces(pieces));
         let healthy = case.scenario(false).run(seed);
         let sick = Scenario { trace: options.trace, ..case.scenario(true) }.run(seed);
         sick.trace.iter().for_each(|line| println!("{line}"));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nydus_host::window::{Bounds, Window};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{PieceAttestation, Sum};
 use nydus_scheduler::{Peer, Scheduler};
@@ -88,6 +89,8 @@ pub struct Node {
     pub progress: u64,
     /// Its unfinished readers, by object.
     pub readers: BTreeMap<u32, BlobReader>,
+    /// What they may fetch ahead.
+    pub window: Window,
     /// Whether the registry accepts its reader's token.
     pub authorized: bool,
     /// The time of its next tick.
@@ -125,6 +128,7 @@ impl Node {
             done: None,
             progress: 0,
             readers: BTreeMap::new(),
+            window: Window::new(Bounds::MIRROR),
             authorized: true,
             tick: u64::MAX,
             requests_received: 0,

@@ -18,11 +18,15 @@ pub struct Outcome {
     pub unavoidable: u64,
     /// Data requests that the registry received.
     pub requests: u64,
+    /// The most of them that were open at once.
+    pub open_requests: usize,
     /// Requests that the registry rejected.
     pub refused: u64,
     /// Microseconds from the slowest node's start to its last piece.
     pub slowest: u64,
-    /// The median of the same.
+    /// The longest time in microseconds that a reader took for the second half of a blob, when its window had grown.
+    pub second_half: u64,
+    /// Microseconds from the median node's start to its last piece.
     pub median: u64,
     /// Microseconds from the first node's start to the last one's last piece.
     pub last: u64,

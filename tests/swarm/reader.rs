@@ -2,6 +2,7 @@
 //! further ones fetched into the cache.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use nydus_scheduler::grid::{GROUP, PIECE, Pieces};
 use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
@@ -17,6 +18,8 @@ use crate::world::{ORIGIN, World, object, object_number};
 const WINDOW: u32 = MAX_READ_PIECES;
 /// Pieces that are fetched into the cache ahead of the next, a group at a time.
 const READ_AHEAD: u32 = 32;
+/// For up to so many pieces it stays at that.
+const SHORT_BLOB: u32 = 4 * READ_AHEAD;
 
 /// The reader of one blob.
 #[derive(Debug, Default)]
@@ -32,6 +35,10 @@ pub struct BlobReader {
     /// Its readahead subscriptions, each with its end; and the first piece that they do not cover.
     ahead: Vec<(ReaderId, u32)>,
     ahead_end: u32,
+    /// The groups that it has reported to the window.
+    reported: u32,
+    /// When it reached the middle of the blob.
+    halfway: u64,
     /// Pieces that it has read, or holds in memory.
     received: Pieces,
 }
@@ -88,7 +95,20 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         // On a full disk the pieces would be fetched twice.
         let Some(reader) = node.readers.get_mut(&name).filter(|_| !node.full) else { return };
-        let (next, end) = (reader.next, self.scenario.pieces.min((reader.next + READ_AHEAD) / GROUP * GROUP));
+        let next = reader.next;
+        let mut distance = READ_AHEAD;
+        if self.scenario.pieces > SHORT_BLOB {
+            let now = Duration::from_micros(self.now);
+            let groups = next / GROUP - std::mem::replace(&mut reader.reported, next / GROUP);
+            node.window.advance(now, name.into(), u64::from(groups * GROUP) * PIECE, true);
+            if node.scheduler.is_throttled(object(name)) {
+                node.window.narrow(now);
+            }
+            distance = (node.window.share() / PIECE) as u32;
+            let is_bulk = distance.max(reader.ahead_end.saturating_sub(next)) > READ_AHEAD;
+            node.scheduler.set_bulk(Time(self.now), object(name), is_bulk);
+        }
+        let end = self.scenario.pieces.min((next + distance) / GROUP * GROUP).max(reader.ahead_end);
         let mut new = std::mem::replace(&mut reader.ahead_end, end).max(next + 1)..end;
         let Some(start) = new.find(|piece| !reader.wants(*piece) && !node.disk.contains_key(&(name, *piece))) else {
             return;
@@ -185,6 +205,10 @@ impl World<'_> {
             let Some(reader) = node.readers.get_mut(&name).filter(|reader| reader.granted) else { return };
             while reader.received.has(reader.next) {
                 reader.next += 1;
+                if reader.next <= scenario.pieces.div_ceil(2) {
+                    reader.halfway = now;
+                }
+                self.outcome.second_half = self.outcome.second_half.max(now - reader.halfway);
                 self.outcome.longest_stall = self.outcome.longest_stall.max(now - node.progress);
                 node.progress = now;
                 let waited = reader.progress.replace(now).map_or(0, |before| now - before);
@@ -221,6 +245,7 @@ impl World<'_> {
 
     fn end_blob(&mut self, number: usize, name: u32) {
         let (node, scenario) = (&mut self.nodes[number], self.scenario);
+        node.window.leave(name.into());
         let ahead = node.readers.remove(&name).into_iter().flat_map(|reader| reader.ahead);
         if scenario.is_urgent(name) {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));

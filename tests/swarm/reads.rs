@@ -70,6 +70,8 @@ impl World<'_> {
         self.next += 1;
         self.streams.insert(self.next, Box::new(stream));
         self.nodes[node].readings.insert(reading.0, self.next);
+        let open = self.nodes.iter().map(|node| node.readings.len()).sum();
+        self.outcome.open_requests = self.outcome.open_requests.max(open);
         self.schedule(self.now + self.delay(Some(node), None) + self.registry.latency, SimEvent::Open(self.next));
     }
 

@@ -102,6 +102,8 @@ pub struct Scenario {
     pub latency: u64,
     /// Bytes per second of the registry.
     pub registry_rate: u64,
+    /// The same for each of its connections.
+    pub connection_rate: Option<u64>,
     /// Microseconds until its first byte.
     pub registry_latency: u64,
     /// The registry's initial behaviour.
@@ -161,6 +163,7 @@ impl Scenario {
             unauthorized: false,
             latency: 150,
             registry_rate: 10 * GIGABIT,
+            connection_rate: None,
             registry_latency: 30_000,
             registry_mode: RegistryMode::Healthy,
             tokens: false,
@@ -336,9 +339,33 @@ impl Scenario {
         all
     }
 
+    /// Returns GPU nodes that read a file of weights at once: links of 25 Gbit/s, and an object store that takes 100 ms to the first
+    /// byte and sends 80 MB/s on each connection.
+    pub fn cloud(nodes: usize, pieces: u32) -> Self {
+        Self {
+            name: "cloud".to_owned(),
+            pieces,
+            spread: SECOND / 10,
+            rate: 25 * GIGABIT,
+            latency: 50,
+            registry_rate: 400 * GIGABIT,
+            connection_rate: Some(80_000_000),
+            registry_latency: 100_000,
+            segment: 256 << 10,
+            encode: false,
+            ..Self::crowd(nodes)
+        }
+    }
+
     /// Returns a few nodes that read a thousand small objects.
     pub fn many_objects(nodes: usize) -> Self {
         Self { name: "a thousand objects".to_owned(), objects: 1000, pieces: 1, ..Self::crowd(nodes) }
+    }
+
+    /// Returns the part of its link that the slowest reader has used for the second half of a blob.
+    pub fn link_used(&self, outcome: &Outcome) -> f64 {
+        let bytes = f64::from(self.pieces / 2) * f64::from(1 << 20);
+        bytes / self.rate as f64 * SECOND as f64 / outcome.second_half as f64
     }
 
     /// Returns the zone of a node.

@@ -72,6 +72,8 @@ pub struct Case {
     sick_node_reads: bool,
     has_small_blobs: bool,
     has_tokens: bool,
+    /// Of the one blob, unless there are small ones.
+    pieces: u32,
 }
 
 impl Case {
@@ -96,6 +98,7 @@ impl Case {
             sick_node_reads: readers > 1 && rng.bool(),
             has_small_blobs: rng.bool(),
             has_tokens: rng.bool(),
+            pieces: 48,
         }
     }
 
@@ -105,9 +108,15 @@ impl Case {
         Self { sickness, ..self }
     }
 
+    /// Returns the same cluster with one blob of this size.
+    #[must_use]
+    pub fn with_pieces(self, pieces: u32) -> Self {
+        Self { pieces, has_small_blobs: false, ..self }
+    }
+
     /// Returns its scenario, or that of the same cluster without the fault. The registry has a link like a node's.
     pub fn scenario(&self, is_sick: bool) -> Scenario {
-        let (objects, pieces) = if self.has_small_blobs { (48, 1) } else { (1, 48) };
+        let (objects, pieces) = if self.has_small_blobs { (48, 1) } else { (1, self.pieces) };
         let crowd = Scenario::crowd(self.nodes);
         Scenario {
             name: format!("{self:?}"),

@@ -62,6 +62,8 @@ pub(crate) struct Stream {
     pub(crate) source: Source,
     pub(crate) to: usize,
     pub(crate) object: u32,
+    /// When a registry that limits its connections has sent what was transmitted.
+    pub(crate) paced_until: u64,
     pub(crate) parts: VecDeque<Part>,
     /// The sending or the receiving process has a job queued for it.
     pub(crate) writing: bool,
@@ -89,6 +91,7 @@ impl Stream {
             source,
             to,
             object,
+            paced_until: 0,
             parts: VecDeque::new(),
             writing: false,
             reading: false,

@@ -139,7 +139,11 @@ impl World<'_> {
                 }
             };
             segment.congested = link.is_full(self.now);
-            let through = link.carry(self.now, length);
+            let mut through = link.carry(self.now, length);
+            if let Some(rate) = self.scenario.connection_rate.filter(|_| from.is_none()) {
+                stream.paced_until = stream.paced_until.max(self.now) + length * 1_000_000 / rate;
+                through = through.max(stream.paced_until);
+            }
             let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
             // A lost segment comes a round trip and a bit later.
             let delay = if lost { 3 * self.scenario.latency + 1000 } else { self.scenario.latency };

@@ -51,7 +51,7 @@ pub(crate) struct Blob {
 pub(crate) struct RegistryRecord {
     /// It refused this node's own credential.
     pub(crate) denied_until: Time,
-    pub(crate) invalid_until: Time,
+    pub(crate) paused_until: Time,
     /// It ignores ranges, and this node reads the blob for the cluster.
     pub(crate) unranged_until: Time,
     /// It sends all of the blob to this node, so any range is available without another transfer.
@@ -166,7 +166,7 @@ impl Blob {
             return;
         }
         if self.origin != *origin {
-            (self.registry.denied_until, self.registry.invalid_until) = Default::default();
+            (self.registry.denied_until, self.registry.paused_until) = Default::default();
         }
         (self.origin, self.local_origin) = (origin.clone(), local);
     }

@@ -315,8 +315,12 @@ impl Download {
         self.sources().is_empty() || self.wants_hedge()
     }
 
-    /// The search for a source begins.
-    pub(crate) fn start(&mut self, now: Time) {
+    /// Whether it needs a source, and is not just waiting for the window.
+    fn is_pressing(&self) -> bool {
+        (self.progress.started.is_some() || self.is_owed() || self.wants_hedge()) && self.needs_source()
+    }
+
+    fn start(&mut self, now: Time) {
         if self.progress.started.is_none() {
             (self.progress.started, self.progress.last) = (Some(now), now);
         }

@@ -12,6 +12,7 @@
 //! | `peers` | members, their health, lateness, backoff and quarantine |
 //! | `timing` | measured delays and throughput, which lengthen the timeouts |
 //! | `registries` | backoff and prefetch budget towards registries |
+//! | `bulk` | the blobs whose requests may exceed the windows |
 //! | `access`, `readers` | the authorization cache; local readers |
 //! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
 //!
@@ -21,6 +22,7 @@
 
 mod access;
 mod announcements;
+mod bulk;
 mod catalog;
 mod compat;
 pub mod config;
@@ -46,6 +48,8 @@ pub mod view;
 pub mod wire;
 
 pub use access::{Access, AuthCache, AuthKeys, Authorization, SavedGrant};
+#[doc(hidden)]
+pub use bulk::FixedLimits;
 pub use compat::LONGEST_READ;
 pub use config::Config;
 pub use download::{PieceState, ReadCause};

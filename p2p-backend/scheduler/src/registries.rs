@@ -215,6 +215,10 @@ impl Registries {
         self.entry(origin).stuck_until = now + STUCK;
     }
 
+    pub(crate) fn last_bytes(&self, origin: &Origin) -> Time {
+        self.get(origin).map(|registry| registry.last_bytes).unwrap_or_default()
+    }
+
     pub(crate) fn has_sent_bytes(&mut self, origin: &Origin, now: Time) {
         let registry = self.entry(origin);
         registry.stuck_until = Time::default();
@@ -261,6 +265,11 @@ impl PrefetchBudget {
         if homes > most && self.next_turn > now {
             return Some(self.next_turn);
         }
+        self.rate_limited_until(now)
+    }
+
+    /// The same for `prefetch_rate` alone.
+    pub(crate) fn rate_limited_until(&self, now: Time) -> Option<Time> {
         Some(self.next_byte).filter(|next| *next > now)
     }
 

@@ -20,6 +20,7 @@ mod sources;
 
 mod unranged;
 mod wanting;
+mod widening;
 mod window;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 use crate::access::{Access, AuthCache, PendingChecks};
 use crate::announcements::Announcements;
+use crate::bulk::BulkBlobs;
 use crate::catalog::{Blob, Catalog};
 use crate::config::{Config, Trust};
 use crate::context::{Context, Timer};
@@ -75,10 +77,13 @@ pub struct Scheduler {
     tombstones: Tombstones,
     sole_reader: SoleReaderTracker,
     registry_pieces: BTreeMap<ReadCause, u64>,
+    bulk: BulkBlobs,
     clock: Clock,
     second_reads: SecondReads,
     /// Until then this node leaves the reads for peers to others, where it can.
     unfit_until: Time,
+    /// So many pieces wait for the disk that local readers get no more.
+    is_disk_behind: bool,
 }
 
 impl Scheduler {
@@ -104,9 +109,11 @@ impl Scheduler {
             tombstones: Tombstones::default(),
             sole_reader: SoleReaderTracker::default(),
             registry_pieces: BTreeMap::new(),
+            bulk: BulkBlobs::default(),
             clock: Clock::default(),
             second_reads: SecondReads::default(),
             unfit_until: now,
+            is_disk_behind: false,
         }
     }
 
@@ -117,8 +124,9 @@ impl Scheduler {
             self.fire(timer);
         }
         self.handle(event);
-        while let Some(object) =
-            self.downloads.next_ready(|urgency| self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency))
+        while let Some(object) = self
+            .downloads
+            .next_ready(|urgency| self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, urgency))
         {
             self.schedule(object);
         }
@@ -272,7 +280,7 @@ impl Scheduler {
             Event::Summarized { from, summary } => self.summarized(from, &summary),
             Event::Requested { from, incoming, request } => self.requested(from, incoming, request),
             Event::Sent { incoming, piece } => self.sent(incoming, piece),
-            Event::Disconnected { incoming } => self.end_incoming(incoming),
+            Event::Disconnected { incoming } => self.disconnected(incoming),
             Event::Introduced { outgoing, peer } => self.introduced(outgoing, peer),
             Event::Framed { outgoing, frame } => self.framed(outgoing, frame),
             Event::Bytes { outgoing, piece, got } => self.peer_bytes(outgoing, piece, got),
@@ -346,6 +354,7 @@ impl Scheduler {
         let now = self.cx.now;
         self.peers.clean_up(now);
         self.tombstones.clean_up(now);
+        self.bulk.clean_up(now);
         self.directory.clean_up(&self.peers, now);
         for object in self.catalog.objects() {
             let in_use = self.downloads.is_active(object) || self.directory.group_count(object) > 0;

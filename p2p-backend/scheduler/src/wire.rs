@@ -181,6 +181,23 @@ fn put_count(count: usize, to: &mut Vec<u8>) {
     to.extend(u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
 }
 
+/// In the byte of flags that may follow a piece request.
+const BULK: u8 = 1;
+
+impl PieceRequest {
+    /// Encodes it as part of a bulk transfer. Earlier releases skip the mark.
+    pub fn encode_as_bulk(&self) -> Vec<u8> {
+        let mut message = self.encode();
+        message.push(BULK);
+        message
+    }
+
+    /// Whether the message from which it was decoded has that mark.
+    pub fn is_bulk_in(&self, message: &[u8]) -> bool {
+        message.get(self.encode().len()).is_some_and(|flags| flags & BULK != 0)
+    }
+}
+
 impl Message for PieceRequest {
     fn put(&self, to: &mut Vec<u8>) {
         to.extend(self.object.0.0);

@@ -59,17 +59,24 @@ struct Index {
     need_source: BTreeSet<(Priority, u32)>,
     /// By urgency.
     fetching: [usize; 2],
+    with_source: BTreeSet<u32>,
+    /// Includes all that are [pressing](Download::is_pressing).
+    changed: BTreeSet<u32>,
 }
 
 impl Index {
     fn add(&mut self, piece: u32, download: &Download) {
         self.need_source.extend(download.needs_source().then_some((download.priority, piece)));
         self.fetching[download.urgency() as usize] += usize::from(!download.sources().is_empty());
+        self.with_source.extend((!download.sources().is_empty()).then_some(piece));
+        self.changed.extend(download.needs_source().then_some(piece));
     }
 
     fn remove(&mut self, piece: u32, download: &Download) {
         self.need_source.remove(&(download.priority, piece));
         self.fetching[download.urgency() as usize] -= usize::from(!download.sources().is_empty());
+        self.with_source.remove(&piece);
+        self.changed.remove(&piece);
     }
 }
 
@@ -228,6 +235,18 @@ impl Downloads {
         alternating.chain(next.iter().skip(LOOKAHEAD).copied()).collect()
     }
 
+    /// The search for a piece's source begins.
+    pub(crate) fn start(&mut self, at: Place, now: Time) {
+        self.transition(at, |download| download.start(now));
+    }
+
+    /// Returns the pieces that need a source, without those that only wait for the window.
+    pub(crate) fn pressing(&mut self, object: Object) -> BTreeSet<u32> {
+        let Some(BlobQueue { downloads, index, .. }) = self.blobs.get_mut(&object) else { return BTreeSet::new() };
+        index.changed.retain(|piece| downloads.get(piece).is_some_and(Download::is_pressing));
+        index.changed.clone()
+    }
+
     /// Counts the downloads with a source that are at least so urgent.
     pub(crate) fn fetching(&self, object: Object, urgency: Urgency) -> usize {
         self.blobs.get(&object).map_or(0, |queue| queue.index.fetching[urgency as usize..].iter().sum())
@@ -236,7 +255,8 @@ impl Downloads {
     /// Returns the pieces that this node announces as expected.
     pub(crate) fn coming(&self, object: Object) -> Pieces {
         let coming = |download: &Download| matches!(download.state, State::Fetching { depth: Some(_), .. });
-        self.within(object, ..).filter(|(_, download)| coming(download)).map(|(at, _)| at.piece).collect()
+        let Some(queue) = self.blobs.get(&object) else { return Pieces::new() };
+        queue.index.with_source.iter().copied().filter(|piece| queue.downloads.get(piece).is_some_and(coming)).collect()
     }
 
     /// Returns home node, blob and group of each lease that this node holds.

@@ -85,6 +85,10 @@ impl RegistryReads {
         self.0.values()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn remove(&mut self, id: RegistryReadId) -> Option<RegistryRead> {
         self.0.remove(&id)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::bulk::BulkBlobs;
 use crate::context::{Context, Timer};
 use crate::download::{BUSY_RETRY, RegistryReads, Source};
 use crate::grid::{Mask, Object, group_of};
@@ -24,6 +25,8 @@ const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_EXTENSIONS: u32 = 3;
 /// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
 const WINDOW_WITHOUT_PEERS: usize = 192;
+/// Requests and reads of bulk transfers beyond the node's window. Each has a connection.
+const MAX_BULK: usize = 192;
 /// How many deadlines a peer gets for one piece while it says that its registry is late.
 const MAX_EXCUSED: u32 = 10;
 /// Keepalive intervals for which one such message counts.
@@ -77,6 +80,8 @@ pub(crate) struct OutgoingRequest {
     pub(crate) speculative: bool,
     /// It only times its peer, whose delay must not lengthen the timeouts.
     pub(crate) is_ping: bool,
+    /// Its pieces count as its peer's load. Those of a bulk transfer do not once they wait for the registry.
+    pub(crate) is_load: bool,
     /// Where a local reader waits for authorization, which the peer may give for a public blob.
     pub(crate) unauthorized: Option<Origin>,
     /// The pieces that are still to come.
@@ -140,6 +145,7 @@ impl OutgoingRequest {
             resumes: request.offset > 0,
             speculative: false,
             is_ping: false,
+            is_load: true,
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
             mask: request.mask,
             begun: Mask::NONE,
@@ -219,6 +225,15 @@ impl OutgoingRequest {
             None if !self.is_excused(now) => false,
             // A home node that may yet be refused announces a greater depth.
             None => self.promise == Promise::Reading || (self.promise == Promise::Relaying && self.scope.is_to_home()),
+        }
+    }
+
+    /// Whether its peer is itself waiting for the bytes.
+    fn is_relayed(&self) -> bool {
+        match self.stage {
+            Stage::Requested { .. } => false,
+            Stage::Waiting => self.promise != Promise::Queued,
+            Stage::Receiving { piece, .. } => self.streamed.has(piece),
         }
     }
 
@@ -379,14 +394,36 @@ impl OutgoingRequests {
     }
 
     /// Whether another request for local readers fits beside `reads`. Downloads for peers take no room, nor does prefetch from demand.
-    pub(crate) fn has_room(&self, cx: &Context, peers: &Peers, reads: &RegistryReads, urgency: Urgency) -> bool {
+    pub(crate) fn has_room(
+        &self,
+        cx: &Context,
+        peers: &Peers,
+        reads: &RegistryReads,
+        bulk: &BulkBlobs,
+        urgency: Urgency,
+    ) -> bool {
         let window = match urgency {
             Urgency::Demand if peers.is_empty() => WINDOW_WITHOUT_PEERS,
             Urgency::Demand => cx.config.node_window,
             Urgency::Prefetch => cx.config.prefetch_window,
         };
         let stalled = self.0.values().filter(|request| request.is_stalled(cx)).count();
-        self.in_use(reads, urgency) < window + stalled
+        let is_fixed = match urgency {
+            Urgency::Demand => bulk.fixed.node_window || peers.is_empty(),
+            Urgency::Prefetch => bulk.limits(urgency, cx.now).prefetch_window,
+        };
+        let is_wide = |object: &Object| !is_fixed && bulk.is_wide(*object, cx.now);
+        let relayed = self.iter().filter(|request| request.readers >= Some(urgency) && request.is_relayed());
+        let own = reads.iter().filter(|read| read.for_readers && read.urgency >= urgency);
+        let waiting = relayed.map(|request| request.scope.object).chain(own.map(|read| read.request.object));
+        self.in_use(reads, urgency) < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK)
+    }
+
+    /// Counts the pieces of a bulk transfer that take room in its window.
+    pub(crate) fn bulk_load(&self, cx: &Context, object: Object, urgency: Urgency) -> usize {
+        let own = self.iter().filter(|request| request.scope.object == object && request.urgency >= urgency);
+        let moving = own.filter(|request| !request.is_relayed() && !request.is_stalled(cx));
+        moving.map(|request| if request.scope.is_to_home() { 1 } else { request.mask().len() as usize }).sum()
     }
 
     /// Counts the requests and reads for local readers that are at least so urgent.

@@ -11,8 +11,10 @@ use crate::view::Peer;
 
 /// How long a peer is passed over the first time.
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
-/// Each relapse doubles that, up to 160 s.
-const MAX_DOUBLINGS: u32 = 4;
+/// The same in a bulk transfer, which would take gigabytes from the registry because of one pause of a holder's disk.
+const FIRST_BULK_BACKOFF: Duration = Duration::from_secs(2);
+/// Each relapse doubles the time, up to this.
+const MAX_BACKOFF: Duration = Duration::from_secs(160);
 /// A peer that was not late for this long after its backoff starts anew.
 const MEMORY: Duration = Duration::from_secs(300);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
@@ -27,7 +29,7 @@ const STUTTER: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 struct Backoff {
     until: Time,
-    doublings: u32,
+    length: Duration,
     is_recalled: bool,
 }
 
@@ -97,10 +99,10 @@ impl Lateness {
         earlier.saturating_add(weight) >= 2 * LONG_PAUSE
     }
 
-    pub(crate) fn pass_over(&mut self, peer: Peer, now: Time) {
-        let doublings = self.backoffs.get(&peer).map_or(0, |last| (last.doublings + 1).min(MAX_DOUBLINGS));
-        self.backoffs
-            .insert(peer, Backoff { until: now + FIRST_BACKOFF * (1 << doublings), doublings, is_recalled: false });
+    pub(crate) fn pass_over(&mut self, peer: Peer, is_bulk: bool, now: Time) {
+        let first = if is_bulk { FIRST_BULK_BACKOFF } else { FIRST_BACKOFF };
+        let length = self.backoffs.get(&peer).map_or(first, |last| (last.length * 2).clamp(first, MAX_BACKOFF));
+        self.backoffs.insert(peer, Backoff { until: now + length, length, is_recalled: false });
         self.debts.remove(&peer);
     }
 
@@ -131,5 +133,24 @@ impl Lateness {
 
     pub(super) fn clean_up(&mut self, now: Time) {
         self.backoffs.retain(|_, backoff| now.since(backoff.until) < MEMORY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bulk_transfer_returns_to_a_peer_sooner() {
+        let mut lateness = Lateness::default();
+        let peer = Peer([1; 32]);
+        let mut now = Time(0);
+        for (is_bulk, seconds) in [(true, 2), (true, 4), (false, 10), (true, 20)] {
+            lateness.pass_over(peer, is_bulk, now);
+            now = now + Duration::from_secs(seconds);
+            assert!(
+                lateness.is_passed_over(&peer, now - Duration::from_millis(1)) && !lateness.is_passed_over(&peer, now)
+            );
+        }
     }
 }

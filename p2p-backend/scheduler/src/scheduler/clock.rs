@@ -209,7 +209,9 @@ impl Scheduler {
             return;
         }
         let now = self.cx.now;
-        self.peers.lateness.pass_over(peer, now);
+        let is_bulk =
+            self.requests.iter().any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
+        self.peers.lateness.pass_over(peer, is_bulk, now);
         self.cx.timing.discard_sample();
         self.directory.revoke_leases(&peer);
         // A peer that waits for such a piece gets it from there.

@@ -44,6 +44,7 @@ impl Scheduler {
             (download.needs_source() || download.sources().iter().all(is_side_request))
                 && download.received.bytes == 0
                 && kind(download) == kind(first)
+                && self.may_merge(object, first, download)
         };
         // A peer may hold one piece of a group and not the others.
         let joins = |piece: &u32| {
@@ -259,7 +260,9 @@ impl Scheduler {
                     self.drop_source(source, at);
                 }
             }
-            self.uploads.enqueue_waiters(at);
+            if !self.sends_only_complete(at.object) {
+                self.uploads.enqueue_waiters(at);
+            }
         }
     }
 
@@ -311,6 +314,10 @@ impl Scheduler {
         }
         read.places().for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
         self.downloads.wake(object);
+        if self.is_bulk(object) {
+            // Other blobs may wait for its place.
+            self.downloads.wake_all();
+        }
         match read.request.upstream {
             Upstream::Mirror(index) => {
                 for at in read.places() {
@@ -319,8 +326,11 @@ impl Scheduler {
                     });
                 }
             }
-            Upstream::Registry if self.is_alone(object) => self.retry_or_fail(&read, end),
-            Upstream::Registry => self.back_off_from_registry(&read, end),
+            Upstream::Registry => match self.throttle(&read, end) {
+                _ if !self.is_alone(object) => self.back_off_from_registry(&read, end),
+                Some(pause) => self.catalog.entry(object).registry.paused_until = self.cx.now + pause,
+                None => self.retry_or_fail(&read, end),
+            },
         }
     }
 
@@ -398,7 +408,7 @@ impl Scheduler {
                 if let BlobSize::Requested(_) = blob.size {
                     blob.size = BlobSize::Unknown;
                 }
-                blob.registry.invalid_until = now + backoff(2);
+                blob.registry.paused_until = now + backoff(2);
             }
             ReadEnd::Denied => {
                 if is_own {

@@ -114,10 +114,14 @@ impl Scheduler {
         let (config, load) = (&self.cx.config, self.peers.health.load(&scope.peer, self.cx.now));
         let holder = self.directory.neighbours(at.object).get(&scope.peer);
         let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
+        // Otherwise each piece would occupy a connection for as long as the registry takes.
+        let waits_together =
+            self.bulk.is_wide(at.object, self.cx.now) && holder.is_some_and(|holder| !holder.have.has(at.piece));
         self.downloads.in_group(at.object, scope.group).fold(at.mask(), |mask, (other, download)| {
             let suits = match scope.mode {
                 RequestMode::Home | RequestMode::CachedOnly => !download.refuses_referrals(),
                 RequestMode::NoReferral => download.refuses_referrals(),
+                RequestMode::Holder if waits_together => holder.is_some_and(|holder| holder.coming.has(other.piece)),
                 RequestMode::Holder => {
                     holder.is_some_and(|holder| holder.have.has(other.piece))
                         && mask.len() < run.min(config.backlog.saturating_sub(load))
@@ -125,6 +129,7 @@ impl Scheduler {
             };
             let joins = suits
                 && (download.needs_source() || (scope.mode == RequestMode::CachedOnly && self.is_searching(download)))
+                && (!scope.is_to_home() || self.may_merge(at.object, first, download))
                 && download.urgency() == first.urgency()
                 && download.wants_hedge() == first.wants_hedge()
                 && download.accepts() != Accepts::RegistryOnly
@@ -188,6 +193,11 @@ impl Scheduler {
                     };
                     if retry_after == HELD_UP {
                         request.excuse(&self.cx);
+                    }
+                    if depth.is_some() && self.bulk.is_wide(scope.object, now) && std::mem::take(&mut request.is_load) {
+                        (0..request.mask().len()).for_each(|_| self.peers.health.settled(scope.peer));
+                        // It has left the window.
+                        self.downloads.wake(scope.object);
                     }
                 }
                 if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
@@ -300,6 +310,9 @@ impl Scheduler {
     fn busy(&mut self, id: OutgoingId, scope: Scope, mask: Mask, holders: &[Holder]) {
         let now = self.cx.now;
         self.note_holders(scope, holders);
+        if scope.is_to_home() && holders.is_empty() {
+            self.bulk.throttle(scope.object, now);
+        }
         self.peers.health.set_backlog(scope.peer, saturate(2 * self.cx.config.backlog), now);
         for at in scope.places(mask) {
             self.give_back(id, at, Backoff::Busy(now + RETRY / 4));
@@ -462,11 +475,14 @@ impl Scheduler {
 
     /// Takes a piece off a request; returns the peer if it was expected there.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
+        let is_load = self.requests.get(id)?.is_load;
         let peer = self.requests.settle(id, at.piece)?;
         if at.piece == PING && self.downloads.get(at).is_none() {
             return Some(peer);
         }
-        self.peers.health.settled(peer);
+        if is_load {
+            self.peers.health.settled(peer);
+        }
         self.downloads.unassign(at, Source::Peer(id));
         self.downloads.wake(at.object);
         Some(peer)

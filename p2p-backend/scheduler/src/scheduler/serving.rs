@@ -9,7 +9,7 @@ use crate::download::{Accepts, RegistryRead, Source};
 use crate::grid::{Mask, Object, PIECE, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
-use crate::protocol::{Frame, HaveMap, Holder, PASSES_OVER, PieceRequest, RequestMode, Size};
+use crate::protocol::{Frame, HaveMap, Holder, PASSES_OVER, PieceRequest, RequestMode, Size, Urgency};
 use crate::scheduler::Scheduler;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
@@ -34,12 +34,20 @@ impl Scheduler {
         let as_keeper = self.is_asked_as_keeper(scope);
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
-        if let Some(frame) = self.refusal(scope, &request, missing, as_home) {
+        let is_bulk = self.bulk.marked.take() == Some(incoming);
+        let refusal = self.refusal(scope, &request, missing, as_home).or_else(|| {
+            (is_bulk && as_home && !self.admit_bulk(scope, missing))
+                .then_some(Frame::Busy { mask, holders: Vec::new() })
+        });
+        if let Some(frame) = refusal {
             self.cx.answer(incoming, frame);
             return self.cx.emit(Command::Close { incoming });
         }
         self.uploads.accept(incoming, scope, &request, now);
         self.note_requester(peer, request);
+        if is_bulk {
+            self.bulk.mark_for_peer(object, now);
+        }
         self.declare_public(incoming);
         if as_keeper {
             self.become_keeper(scope.object);
@@ -276,7 +284,7 @@ impl Scheduler {
         if let Some(depth) = self.depth(at) {
             self.downloads.update(at, |download| download.commit_depth(depth));
         }
-        if self.reads.is_streaming(at) {
+        if self.reads.is_streaming(at) && !self.sends_only_complete(at.object) {
             self.uploads.enqueue_waiters(at);
         }
     }
@@ -357,10 +365,26 @@ impl Scheduler {
         let is_late = |source: &Source| match *source {
             Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_excused(now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
-                now.since(read.heard) >= time && !self.registries.is_out_of_reach(&read.request.origin, now)
+                // The reads of a wide window share the registry's link, so each may be slow without a pause.
+                let is_slow = self.is_bulk(at.object) && now.since(read.began) >= REGISTRY_LATE;
+                (is_slow || now.since(read.heard) >= time)
+                    && !self.registries.is_out_of_reach(&read.request.origin, now)
             }),
         };
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
+    }
+
+    /// A preheat hangs up when it pauses for a start, so its many reads end with their current pieces.
+    pub(super) fn disconnected(&mut self, id: IncomingId) {
+        let request = self.uploads.get(id).filter(|request| self.is_bulk(request.scope.object));
+        let awaited = Vec::from_iter(request.into_iter().flat_map(|request| request.scope.places(request.waiting())));
+        self.end_incoming(id);
+        for at in awaited {
+            if self.downloads.is(at, |download| download.urgency() == Urgency::Prefetch && download.received.bytes == 0)
+            {
+                self.abandon_unless_needed(at);
+            }
+        }
     }
 
     pub(super) fn start_uploads(&mut self) {

@@ -94,12 +94,15 @@ impl Scheduler {
         if self.downloads.is(at, Download::is_unwanted) {
             self.abandon(at);
         }
-        self.downloads.get_mut(at)?.start(now);
+        self.downloads.start(at, now);
         self.recall_if_needed(at);
         if self.uploads.waiters(at).next().is_none() {
             self.downloads.update(at, Download::release_depth);
         }
         let download = self.downloads.get(at)?;
+        if download.urgency() == Urgency::Demand {
+            self.bulk.note_demand(now);
+        }
         let is_relayed = download.mandate == Some(Mandate::Relayed);
         let asks_mirror =
             Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config) == Provenance::UntrustedMirror;
@@ -263,6 +266,8 @@ impl Scheduler {
             && is_new
             && download.urgency() == Urgency::Demand
             && !download.for_peers
+            // The home node has to admit it.
+            && !self.bulk.is_wide(at.object, now)
             // Otherwise the home node gives no lease, and reads too.
             && self.stated_backlog(at.object, RequestMode::Home) == 0
             && !self.is_unranged(at.object)
@@ -302,11 +307,15 @@ impl Scheduler {
         } else {
             Registries::backoff
         };
-        let invalid_until = self.catalog.get(at.object).registry.invalid_until;
-        let mut wait = backoff(&self.registries, &origin, now).max(Some(invalid_until).filter(|until| *until > now));
+        let paused_until = self.catalog.get(at.object).registry.paused_until;
+        let mut wait = backoff(&self.registries, &origin, now).max(Some(paused_until).filter(|until| *until > now));
         if wait.is_none() && download.urgency() == Urgency::Prefetch && Rule::Budget.holds() {
             let homes = self.prefetching_homes(at.object);
-            wait = self.registries.prefetch.acquire(&mut self.cx, homes, self.reads.prefetching());
+            wait = if self.is_bulk(at.object) && !self.bulk.limits(Urgency::Prefetch, now).prefetch_reads {
+                self.registries.prefetch.rate_limited_until(now)
+            } else {
+                self.registries.prefetch.acquire(&mut self.cx, homes, self.reads.prefetching())
+            };
         }
         if let Some(until) = wait {
             self.downloads.update(at, Download::wait_for_registry);
@@ -361,6 +370,7 @@ impl Scheduler {
                 && (crosses_zones || is_near(peer))
                 && best.is_none_or(|best| cost <= best.0)
                 && self.may_request(download, peer)
+                && (other.have.has(at.piece) || !self.lacks_connection(at.object, *peer))
             {
                 best = best.into_iter().chain([(cost, self.cx.rng.u32(..), *peer)]).min();
             }

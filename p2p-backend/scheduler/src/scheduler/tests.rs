@@ -12,6 +12,7 @@ use crate::protocol::{Frame, HaveMap, Holder, HolderUpdate, Origin, PieceRequest
 use crate::{Member, View, Zone, protocol};
 
 mod access;
+mod bulk;
 mod clock;
 mod cluster;
 mod deleted;

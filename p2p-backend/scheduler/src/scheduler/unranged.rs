@@ -11,8 +11,9 @@ use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
 impl Scheduler {
-    /// A registry that states no size mostly relays another one, and counts as ignoring ranges until the size is known.
-    pub(super) fn is_unranged(&self, object: Object) -> bool {
+    /// Whether the registry of a blob has recently ignored a range. One that states no size mostly relays another registry, and counts
+    /// too until the size is known.
+    pub fn is_unranged(&self, object: Object) -> bool {
         let blob = self.catalog.get(object);
         blob.registry.unranged_until > self.cx.now
             || self.registries.ignores_ranges(self.catalog.origin(object), self.cx.now)

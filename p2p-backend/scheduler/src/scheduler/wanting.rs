@@ -67,7 +67,13 @@ impl Scheduler {
     pub(super) fn unwant(&mut self, want: ReaderId) {
         self.checks.remove(want);
         let Some(LocalReader { access: Access { object, .. }, pieces, .. }) = self.readers.remove(want) else { return };
+        // A preheat that pauses for a start has many pieces under way, and those from peers cost little to fetch again.
+        let yields = self.is_bulk(object) && self.bulk.has_demand(self.cx.now);
+        let is_cheap = |download: &Download| download.urgency() == Urgency::Prefetch && download.read().is_none();
+        let cheap = self.downloads.within(object, pieces.clone()).filter(|(_, download)| yields && is_cheap(download));
+        let cheap = Vec::from_iter(cheap.map(|(at, _)| at));
         self.downloads.remove_reader(want, object, pieces).into_iter().for_each(|at| self.abandon(at));
+        cheap.into_iter().for_each(|at| self.abandon_unless_needed(at));
         self.downloads.wake(object);
     }
 

@@ -18,6 +18,10 @@ const MIN_WINDOW: usize = 4;
 const SPREAD_REQUESTS: usize = 7;
 /// In a larger cluster that only adds messages.
 const SPREAD_MEMBERS: usize = 16;
+/// A faster piece takes hardly longer than its request, so a bulk transfer has twice the window.
+const ROUND_TRIP_PIECE: Duration = Duration::from_millis(1);
+/// A bulk reader wants hundreds of pieces. After so many without room, the others are not looked at one by one.
+const MAX_HELD_BACK: usize = 32;
 
 impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
@@ -25,7 +29,11 @@ impl Scheduler {
         let now = self.cx.now;
         let mut is_full = None;
         let mut is_starved = false;
-        for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
+        let is_bulk = self.bulk.own_since(object, now).is_some();
+        let mut pieces = self.downloads.in_need(object, now).into_iter();
+        let mut held_back = 0;
+        while let Some(piece) = pieces.next() {
+            let at = object.at(piece);
             let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
             let urgency = download.urgency();
             let hedges = download.wants_hedge();
@@ -33,15 +41,19 @@ impl Scheduler {
             // The reader waits for this piece, while those that it needs later fill the window.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);
             if is_full != Some(urgency) && !skips_window && self.has_peers() {
-                let least = if urgency == Urgency::Demand { MIN_WINDOW } else { MIN_WINDOW / 2 };
-                let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
-                let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window) + credit;
-                is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
+                is_full = self.is_window_full(object, urgency).then_some(urgency);
             }
-            let waits = !skips_window
-                && is_full == Some(urgency)
-                && !(urgency == Urgency::Demand && self.has_unused_source(at));
-            let has_room = || self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) || self.overtakes(at);
+            let may_spread = urgency == Urgency::Demand || (is_bulk && !self.bulk.limits(urgency, self.cx.now).window);
+            let lacks_room = !skips_window
+                && if is_full == Some(urgency) {
+                    !(may_spread && self.has_unused_source(at, urgency))
+                } else {
+                    is_bulk && self.exceeds_bulk_limits(at)
+                };
+            let waits = lacks_room || (self.is_disk_behind && !is_owed);
+            let has_room = || {
+                self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, urgency) || self.overtakes(at)
+            };
             if !(waits || is_owed || is_starved || has_room()) {
                 is_starved = true;
                 self.downloads.starve(object, urgency);
@@ -50,10 +62,35 @@ impl Scheduler {
             if waits || (is_starved && !is_owed) {
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads.update(at, |download| download.wait_for_window(long, now));
+                held_back += 1;
+                if is_bulk && held_back == MAX_HELD_BACK {
+                    let pressing = self.downloads.pressing(object);
+                    pieces = Vec::from_iter(pieces.filter(|piece| pressing.contains(piece))).into_iter();
+                }
             } else {
                 self.find_source(at, hedges);
             }
         }
+        self.advance_frontier(object);
+    }
+
+    /// Reports whether too many pieces wait in memory for the disk. Peers cannot be slowed like a registry, so fewer are asked.
+    pub fn set_disk_behind(&mut self, is_behind: bool) {
+        if std::mem::replace(&mut self.is_disk_behind, is_behind) && !is_behind {
+            self.downloads.wake_all();
+        }
+    }
+
+    fn is_window_full(&self, object: Object, urgency: Urgency) -> bool {
+        let is_wide = self.bulk.is_wide(object, self.cx.now) && !self.bulk.limits(urgency, self.cx.now).window;
+        let least = if urgency == Urgency::Demand || is_wide { MIN_WINDOW } else { MIN_WINDOW / 2 };
+        let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window);
+        if is_wide {
+            let factor = if self.cx.timing.pace() < ROUND_TRIP_PIECE { 2 } else { 1 };
+            return self.requests.bulk_load(&self.cx, object, urgency) >= factor * window;
+        }
+        let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
+        self.downloads.fetching(object, urgency) >= window + credit
     }
 
     /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
@@ -65,12 +102,13 @@ impl Scheduler {
 
     /// Whether a piece can come from a peer that this node asks for nothing else. A crowd that reads in order fills its windows at the
     /// same few nodes, while the links of the others are idle.
-    fn has_unused_source(&mut self, at: Place) -> bool {
+    fn has_unused_source(&mut self, at: Place, urgency: Urgency) -> bool {
         let now = self.cx.now;
         let spreads = self.peers.view().members().len() <= SPREAD_MEMBERS
- // On faster links the window moves on soon enough.
- && self.cx.timing.is_measured() && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME
-            && self.requests.in_use(&self.reads, Urgency::Demand) < SPREAD_REQUESTS
+            // On faster links the window moves on soon enough.
+            && self.cx.timing.is_measured()
+            && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME
+            && self.requests.in_use(&self.reads, urgency) < SPREAD_REQUESTS
             && !self.directory.is_sole_reader(self.peers.me, at.object, now - RECENT)
             && self.registries.registry_health(self.catalog.origin(at.object), now) == RegistryHealth::None;
         if !spreads {

@@ -1,0 +1,138 @@
+//! The blobs that are read in bulk. Their readers want as many pieces as the link can take, so the fixed windows make way.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::grid::Object;
+use crate::port::IncomingId;
+use crate::protocol::Urgency;
+use crate::time::Time;
+
+/// A reader renews its mark sooner than this.
+const LIFETIME: Duration = Duration::from_secs(10);
+/// How long a refusal is reported to readers.
+const THROTTLED: Duration = Duration::from_millis(900);
+/// Demand is likely to go on for this long.
+const DEMAND: Duration = Duration::from_secs(2);
+/// Reads of upstreams from which on a node begins none ahead of a bulk reader. Each holds up to 4 MiB of memory.
+const MAX_READS: usize = 64;
+
+/// The limits of [`Config`](crate::Config) that hold for bulk transfers too, because the operator has set them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct FixedLimits {
+    pub window: bool,
+    pub node_window: bool,
+    pub prefetch_window: bool,
+    pub prefetch_reads: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BulkBlobs {
+    pub(crate) fixed: FixedLimits,
+    /// The last request of a peer that had the mark.
+    pub(crate) marked: Option<IncomingId>,
+    /// The groups that leave the registry because of such requests to this home node.
+    pub(crate) admitted: Vec<(Object, u32)>,
+    blobs: BTreeMap<Object, BulkBlob>,
+    demand_until: Time,
+}
+
+#[derive(Debug, Default)]
+struct BulkBlob {
+    /// From when and until when a reader of this node has marked it.
+    own_since: Time,
+    own_until: Time,
+    peers_until: Time,
+    throttled_until: Time,
+    /// The home nodes of the wanted pieces before it have been asked.
+    frontier: u32,
+    /// The reads that the registry had accepted when it refused one more, and until when that is the limit.
+    accepted_reads: (usize, Time),
+}
+
+impl BulkBlobs {
+    /// A reader of this node or of a peer waits for a piece.
+    pub(crate) fn note_demand(&mut self, now: Time) {
+        self.demand_until = now + DEMAND;
+    }
+
+    pub(crate) fn has_demand(&self, now: Time) -> bool {
+        now < self.demand_until
+    }
+
+    /// Returns the limits that hold now. Beside demand, prefetch keeps all of them.
+    pub(crate) fn limits(&self, urgency: Urgency, now: Time) -> FixedLimits {
+        if urgency == Urgency::Prefetch && self.has_demand(now) {
+            FixedLimits { window: true, node_window: true, prefetch_window: true, prefetch_reads: true }
+        } else {
+            self.fixed
+        }
+    }
+
+    pub(crate) fn mark_own(&mut self, object: Object, now: Time) {
+        let blob = self.blobs.entry(object).or_default();
+        if blob.own_until <= now {
+            blob.own_since = now;
+            blob.frontier = 0;
+        }
+        blob.own_until = now + LIFETIME;
+    }
+
+    pub(crate) fn extend_own(&mut self, object: Object, from: Time) {
+        self.blobs.entry(object).and_modify(|blob| blob.own_until = from + LIFETIME);
+    }
+
+    pub(crate) fn unmark_own(&mut self, object: Object, now: Time) {
+        self.blobs.entry(object).and_modify(|blob| blob.own_until = now);
+    }
+
+    pub(crate) fn mark_for_peer(&mut self, object: Object, now: Time) {
+        self.blobs.entry(object).or_default().peers_until = now + LIFETIME;
+    }
+
+    pub(crate) fn own_since(&self, object: Object, now: Time) -> Option<Time> {
+        self.blobs.get(&object).filter(|blob| blob.own_until > now).map(|blob| blob.own_since)
+    }
+
+    /// Whether this node's requests for a blob may exceed the windows.
+    pub(crate) fn is_wide(&self, object: Object, now: Time) -> bool {
+        self.blobs.get(&object).is_some_and(|blob| blob.own_until > now && blob.throttled_until <= now)
+    }
+
+    /// Whether this node or a peer reads a blob in bulk.
+    pub(crate) fn contains(&self, object: Object, now: Time) -> bool {
+        self.blobs.get(&object).is_some_and(|blob| blob.own_until.max(blob.peers_until) > now)
+    }
+
+    pub(crate) fn frontier(&self, object: Object) -> u32 {
+        self.blobs.get(&object).map_or(0, |blob| blob.frontier)
+    }
+
+    pub(crate) fn set_frontier(&mut self, object: Object, piece: u32) {
+        self.blobs.entry(object).and_modify(|blob| blob.frontier = piece);
+    }
+
+    pub(crate) fn throttle(&mut self, object: Object, now: Time) {
+        self.blobs.entry(object).and_modify(|blob| blob.throttled_until = now + THROTTLED);
+    }
+
+    pub(crate) fn is_throttled(&self, object: Object, now: Time) -> bool {
+        self.blobs.get(&object).is_some_and(|blob| blob.throttled_until > now)
+    }
+
+    pub(crate) fn limit_reads(&mut self, object: Object, accepted: usize, now: Time) {
+        self.blobs.entry(object).and_modify(|blob| blob.accepted_reads = (accepted, now + LIFETIME));
+    }
+
+    pub(crate) fn max_reads(&self, object: Object, now: Time) -> usize {
+        match self.blobs.get(&object).map(|blob| blob.accepted_reads) {
+            Some((accepted, until)) if until > now => accepted.min(MAX_READS),
+            _ => MAX_READS,
+        }
+    }
+
+    pub(crate) fn clean_up(&mut self, now: Time) {
+        self.blobs.retain(|_, blob| blob.own_until.max(blob.peers_until) > now);
+    }
+}

@@ -1,0 +1,163 @@
+//! Bulk transfers: a request that waits for the registry loads no link, and so takes no room in the windows.
+//!
+//! What bounds them instead is the reader's own window, the connections to a peer, and each home node's share of the cluster's reads.
+
+use std::time::Duration;
+
+use crate::bulk::FixedLimits;
+use crate::download::{Download, ReadStage, RegistryRead};
+use crate::grid::{Mask, Object};
+use crate::place::{Place, Scope};
+use crate::port::{IncomingId, ReadEnd};
+use crate::scheduler::Scheduler;
+use crate::time::Time;
+use crate::view::Peer;
+
+/// Groups that the home nodes of a cluster admit for bulk transfers at once.
+const CLUSTER_READS: usize = 512;
+/// The share of one home node in a large cluster. With less, the groups of a single reader would collide by chance.
+const MIN_HOME_READS: usize = 4;
+/// A node has eight connections to a peer, and starts need some.
+const MAX_PEER_REQUESTS: usize = 6;
+/// For so long after the start of a transfer, a registry may refuse a read only because of the others.
+const SERVING: Duration = Duration::from_secs(5);
+/// The same after its last bytes. A single download would not notice a time in which new requests fail.
+const OUTAGE: Duration = Duration::from_secs(30);
+/// Of a caller on a node without peers.
+const USUAL_READS: usize = 2;
+/// A piece at 2 Gbit/s.
+const FAST_PIECE: Duration = Duration::from_millis(4);
+/// After a refusal without `Retry-After`.
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl Scheduler {
+    /// Names the limits that bulk transfers do not exceed.
+    #[doc(hidden)]
+    pub fn fix_limits(&mut self, fixed: FixedLimits) {
+        self.bulk.fixed = fixed;
+    }
+
+    /// Says whether a local reader of a blob adapts its wants to the link. It repeats that with each of them.
+    pub fn set_bulk(&mut self, now: Time, object: Object, is_bulk: bool) {
+        if is_bulk { self.bulk.mark_own(object, now) } else { self.bulk.unmark_own(object, now) }
+    }
+
+    /// Whether requests to peers for a blob are to be marked as bulk.
+    pub fn requests_in_bulk(&self, object: Object) -> bool {
+        self.bulk.is_wide(object, self.cx.now)
+    }
+
+    /// Precedes the [`Event::Requested`](crate::Event::Requested) of a request with that mark.
+    pub fn mark_as_bulk(&mut self, incoming: IncomingId) {
+        self.bulk.marked = Some(incoming);
+    }
+
+    /// Whether this node or a peer reads a blob in bulk.
+    pub fn is_bulk(&self, object: Object) -> bool {
+        self.bulk.contains(object, self.cx.now)
+    }
+
+    /// Whether the registry or a home node has just refused a request because of its load, so that a bulk reader should want less.
+    pub fn is_throttled(&self, object: Object) -> bool {
+        self.bulk.is_throttled(object, self.cx.now) || self.is_in_backoff(object)
+    }
+
+    /// Asks once for each new piece without a known holder, although pieces from holders fill the window. Otherwise the registry and the
+    /// links would take turns.
+    pub(super) fn advance_frontier(&mut self, object: Object) {
+        if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind {
+            return;
+        }
+        loop {
+            let next = self.downloads.within(object, self.bulk.frontier(object)..).next();
+            let Some((at, download)) = next.filter(|(_, download)| download.has_readers()) else { return };
+            if self.bulk.limits(download.urgency(), self.cx.now).window {
+                return;
+            }
+            let is_known = self
+                .directory
+                .neighbours(object)
+                .iter()
+                .any(|(_, other)| other.have.has(at.piece) || other.coming.has(at.piece));
+            if download.is_queued() && download.attempts.referrals == 0 && !is_known {
+                let has_room =
+                    self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, download.urgency());
+                if !has_room || self.exceeds_bulk_limits(at) {
+                    return;
+                }
+                self.find_source(at, false);
+            }
+            self.bulk.set_frontier(object, at.piece + 1);
+        }
+    }
+
+    /// Whether two pieces may come in one response. A bulk reader has chosen the size of its requests: merged, they would be fewer at once.
+    pub(super) fn may_merge(&self, object: Object, first: &Download, other: &Download) -> bool {
+        !self.bulk.is_wide(object, self.cx.now)
+            || first.for_peers
+            || first.readers().any(|id| other.readers().any(|theirs| theirs == id))
+    }
+
+    /// Whether a piece ahead of a bulk reader has to wait for a read or a connection.
+    pub(super) fn exceeds_bulk_limits(&mut self, at: Place) -> bool {
+        if self.directory.holders(at).next().is_some() {
+            return false;
+        }
+        if self.reads.len() >= self.bulk.max_reads(at.object, self.cx.now) {
+            return true;
+        }
+        let home = self.homes(at.object, at.group()).zone.first().copied();
+        home.is_some_and(|home| self.lacks_connection(at.object, home))
+    }
+
+    /// Whether no further request of a bulk transfer may wait at a peer.
+    pub(super) fn lacks_connection(&self, object: Object, peer: Peer) -> bool {
+        self.bulk.is_wide(object, self.cx.now)
+            && self.requests.iter().filter(|request| request.scope.peer == peer).count() >= MAX_PEER_REQUESTS
+    }
+
+    /// Whether peers get the pieces of a blob only when they are complete. An upload at the pace of one connection to the registry would
+    /// hold up dozens of others.
+    pub(super) fn sends_only_complete(&self, object: Object) -> bool {
+        self.is_bulk(object) && self.peers.health.piece_time() < FAST_PIECE
+    }
+
+    /// Returns false if a bulk request needs a read beyond this home node's share.
+    pub(super) fn admit_bulk(&mut self, scope: Scope, missing: Mask) -> bool {
+        let now = self.cx.now;
+        let is_coming = |at: Place| self.downloads.get(at).is_some() || self.directory.is_leased(at, now);
+        if scope.places(missing).all(|at| is_coming(at) || self.directory.holders(at).next().is_some()) {
+            return true;
+        }
+        let admitted = &mut self.bulk.admitted;
+        admitted.retain(|(object, group)| Mask::ALL.pieces(*group).any(|piece| is_coming(object.at(piece))));
+        let has_room = admitted.len() < MIN_HOME_READS.max(CLUSTER_READS / self.peers.view().home_count().max(1));
+        if has_room {
+            admitted.push((scope.object, scope.group));
+        }
+        has_room
+    }
+
+    /// Narrows a bulk transfer after a refused read. Returns the pause before it is repeated, unless the registry refuses all reads.
+    pub(super) fn throttle(&mut self, read: &RegistryRead, end: ReadEnd) -> Option<Duration> {
+        let now = self.cx.now;
+        let object = read.request.object;
+        let since = self.bulk.own_since(object, now).filter(|_| read.stage == ReadStage::Requested)?;
+        let pause = match end {
+            ReadEnd::RateLimited(pause) => pause.max(PAUSE),
+            ReadEnd::Failed => PAUSE,
+            _ => return None,
+        };
+        self.bulk.throttle(object, now);
+        // Occasional errors must not leave it with fewer reads than any other transfer has.
+        let usual = if self.has_peers() { self.cx.config.window } else { USUAL_READS };
+        self.bulk.limit_reads(object, self.reads.len().max(usual), now);
+        let last_bytes = self.registries.last_bytes(&read.request.origin);
+        let (failing, limit) =
+            if last_bytes > since { (now.since(last_bytes), OUTAGE) } else { (now.since(since), SERVING) };
+        let pause = Some(pause.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
+        // Its reader waits, and so renews nothing.
+        self.bulk.extend_own(object, now + pause);
+        Some(pause)
+    }
+}
