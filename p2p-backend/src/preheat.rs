@@ -8,12 +8,13 @@ mod pause;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::stream::{FuturesOrdered, StreamExt as _};
 use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
 use nydus_host::sync::lock;
+use nydus_host::window::{Bounds, Window};
 use nydus_scheduler::grid::PIECE;
 use tokio::sync::watch;
 
@@ -30,11 +31,21 @@ use crate::proxy::Proxy;
 use crate::proxy::naming::Naming;
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
+use crate::transfer::Driver;
 use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
 use pause::Pause;
 
-/// Orders that a node has at once: one would leave its link idle between them.
-const IN_FLIGHT: usize = 2;
+/// Orders that another node has at once: it has connections for no more, and its peers answer at once. This node waits for the origin,
+/// and has a window.
+const IN_FLIGHT: usize = 3;
+/// For the orders of this node. At a pause each read still ends its piece, so a slow link gets few.
+const BOUNDS: Bounds = Bounds {
+    first: 2 * MAX_BYTES,
+    least: 2 * MAX_BYTES,
+    least_share: MAX_BYTES,
+    longest_round: Duration::from_millis(1200),
+    ..Bounds::MIRROR
+};
 /// Attempts of an order.
 const TRIES: u32 = 4;
 /// Between them.
@@ -90,6 +101,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
 /// Leads preheats.
 #[derive(Debug)]
 pub(crate) struct Preheater {
+    driver: Arc<Driver>,
     peers: Arc<Peers>,
     lister: Arc<Lister>,
     reader: Arc<Reader>,
@@ -107,6 +119,7 @@ impl Preheater {
         worker: &Arc<Worker>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            driver: services.driver.clone(),
             peers: services.peers.clone(),
             lister: collections.lister.clone(),
             reader: collections.reader.clone(),
@@ -189,18 +202,19 @@ async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F)
 }
 
 impl Run<'_> {
-    /// Has the node with this position in the report carry out all orders. `done` is told how many it has.
+    /// Has the node with this position in the report carry out all orders. `done` is told each, and returns how many may run.
     async fn follow<F: Future<Output = Result<(), State>>>(
         &self,
         node: usize,
         attempt: impl Fn(usize) -> F,
-        done: impl Fn(usize),
+        mut done: impl FnMut(usize) -> usize,
     ) -> State {
         let fetches = |at: &usize| self.orders[*at].parts.first().is_none_or(|part| part.pieces.is_some());
         let attempt = &attempt;
         let all = self.orders.len();
         let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
         let mut state = State::Complete;
+        let mut in_flight = IN_FLIGHT;
         for phase in [0..1, 1..confirmations, confirmations..all] {
             let carry_out = |at: usize| async move {
                 let work = || persist(move || attempt(at));
@@ -208,15 +222,18 @@ impl Run<'_> {
                 let can_pause = (1..confirmations).contains(&at);
                 if can_pause { self.pause.around(work).await } else { work().await }.map(|()| at)
             };
-            let orders = futures::stream::iter(phase).map(carry_out);
-            let note = |at: usize| {
-                lock(self.report).nodes[node].done += self.orders[at].bytes();
-                done(at + 1);
-                std::future::ready(Ok(()))
-            };
-            if let Err(failed) = orders.buffered(IN_FLIGHT).try_for_each(note).await {
-                state = failed;
-                break;
+            let mut waiting = phase.map(carry_out);
+            let mut running = FuturesOrdered::new();
+            while state == State::Complete {
+                running.extend(waiting.by_ref().take(in_flight.saturating_sub(running.len())));
+                match running.next().await {
+                    Some(Ok(at)) => {
+                        lock(self.report).nodes[node].done += self.orders[at].bytes();
+                        in_flight = done(at);
+                    }
+                    Some(Err(failed)) => state = failed,
+                    None => break,
+                }
             }
         }
         lock(self.report).nodes[node].state = state.clone();
@@ -236,8 +253,20 @@ impl Run<'_> {
         let attempt = |at: usize| async move {
             own.worker.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
         };
+        let begin = Instant::now();
+        let mut window = Window::new(BOUNDS);
+        let done = |at: usize| {
+            self.read.send_replace(Some(at + 1));
+            window.advance(begin.elapsed(), 0, self.orders[at].bytes(), true);
+            if self.orders[at].parts.iter().any(|part| own.driver.is_throttled(part.object())) {
+                window.narrow(begin.elapsed());
+            }
+            // An order with many parts has many requests, or many blobs to hash.
+            let is_large = |order: &Order| order.bytes() > 0 && order.parts.len() <= 2;
+            if self.orders.get(at + 1).is_some_and(is_large) { (window.size() / MAX_BYTES) as usize } else { IN_FLIGHT }
+        };
         let state = tokio::select! {
-            state = self.follow(0, attempt, |done| _ = self.read.send_replace(Some(done))) => state,
+            state = self.follow(0, attempt, done) => state,
             why = self.await_outage(listing, caller) => State::Failed(format!("{why}; repeat the command when its origin is back")),
         };
         match state {
@@ -284,7 +313,7 @@ impl Run<'_> {
             let mut read = self.read.subscribe();
             let has_failed = async move { read.wait_for(Option::is_none).await.is_ok() };
             tokio::select! {
-                state = self.follow(node, |at| self.send(node, &member, at), drop) => if state == State::Complete { return },
+                state = self.follow(node, |at| self.send(node, &member, at), |_| IN_FLIGHT) => if state == State::Complete { return },
                 _ = has_failed => return,
                 never = self.pause.watch(|known| self.watch_demand(&member, known)) => match never {},
             }

@@ -14,6 +14,7 @@ pub(crate) mod prefixed;
 mod profile;
 mod public;
 mod realms;
+mod renewal;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
@@ -32,6 +33,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
+use nydus_registry::http::BULK;
 use nydus_registry::registry::CHALLENGER;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
@@ -126,6 +128,7 @@ impl Proxy {
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
         let namespace = namespace(request.uri());
+        let resumes = renewal::resumes_with_token(request.headers());
         let about = match &path {
             path if path.contains("/blobs/") => Resource::Blob,
             path if path.contains("/manifests/") => Resource::Manifest,
@@ -141,6 +144,9 @@ impl Proxy {
             tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
             failure.answer(head, about)
         });
+        if resumes {
+            renewal::blame_token(answer.headers_mut());
+        }
         answer.headers_mut().extend(challenger.map(|name| (CHALLENGER, name)));
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
@@ -258,6 +264,7 @@ impl Proxy {
                 whole: matches!(parsed.target, Target::Blob { .. })
                     && !parsed.head
                     && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+                is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));

@@ -16,6 +16,7 @@ use std::time::Duration;
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
 use nydus_registry::registry::{WHOLE_BLOB, host_of};
+use nydus_scheduler::FixedLimits;
 use serde::{Deserialize, Deserializer};
 
 use crate::cluster;
@@ -76,6 +77,9 @@ pub(crate) struct Settings {
     /// The registries that have a `url` in the file. [`Config::checked`] gives one to all.
     #[serde(skip)]
     with_url: Vec<String>,
+    /// The keys that the file has in `[swarm]`.
+    #[serde(skip)]
+    swarm_keys: Vec<String>,
 }
 
 impl Default for Settings {
@@ -106,6 +110,7 @@ impl Default for Settings {
             limits: Limits::default(),
             abandon_after: ABANDON_AFTER,
             with_url: Vec::new(),
+            swarm_keys: Vec::new(),
         }
     }
 }
@@ -135,8 +140,8 @@ impl Settings {
 
     /// Reads `text`, which came from `path`, and checks the keys that [`Config::checked`] does not see.
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let file: Self =
-            from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
+        let malformed = |error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) };
+        let file: Self = from_toml(text).map_err(malformed)?;
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
@@ -154,7 +159,23 @@ impl Settings {
         file.proxy.check()?;
         let with_url =
             file.registries.iter().filter(|entry| entry.url.is_some()).map(|entry| canonical(&entry.name)).collect();
-        Ok(Self { limits, with_url, ..file })
+        let table: toml::Table = from_toml(text).map_err(malformed)?;
+        let swarm = table.get("swarm").and_then(toml::Value::as_table);
+        let swarm_keys = swarm.into_iter().flat_map(toml::Table::keys).cloned().collect();
+        Ok(Self { limits, with_url, swarm_keys, ..file })
+    }
+
+    /// Returns the windows that the file names, or that a program has changed.
+    pub(crate) fn fixed_limits(&self) -> FixedLimits {
+        let own = self.decisions();
+        let default = nydus_scheduler::Config::default();
+        let has = |key: &str| self.swarm_keys.iter().any(|own| own == key);
+        FixedLimits {
+            window: has("window") || own.window != default.window,
+            node_window: has("node_window") || own.node_window != default.node_window,
+            prefetch_window: has("prefetch_window") || own.prefetch_window != default.prefetch_window,
+            prefetch_reads: has("prefetch_reads") || own.prefetch_reads != default.prefetch_reads,
+        }
     }
 
     /// Whether the node's hosts say where a registry is read: they do unless its `url` is given.

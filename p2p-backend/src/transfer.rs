@@ -23,6 +23,7 @@ mod start_gate;
 mod state;
 mod stopwatch;
 mod storing;
+mod stragglers;
 mod tombstones;
 mod uncached;
 mod uploads;
@@ -94,6 +95,7 @@ pub(crate) struct Driver {
     backfill: Backfill,
     writes: Writes,
     connect_checks: ConnectChecks,
+    usual_times: stragglers::UsualTimes,
 
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
@@ -120,7 +122,8 @@ impl Driver {
         let generation = identity.map_or(0, Identity::generation);
         let seed =
             u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
-        let scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
+        let mut scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
+        scheduler.fix_limits(settings.fixed_limits());
         Arc::new_cyclic(|me| Self {
             start_gate: start_gate::StartGate::new(&peers),
             attestations: Attestations::new(store.dir()),
@@ -140,6 +143,7 @@ impl Driver {
             backfill: Backfill::new(),
             writes: Writes::new(),
             connect_checks: ConnectChecks::default(),
+            usual_times: stragglers::UsualTimes::default(),
             proofs_changed: Notify::new(),
             refuting: Mutex::default(),
             drained: Notify::new(),
@@ -225,6 +229,7 @@ impl Driver {
             if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
                 state.scheduler.cannot_store(self.now());
             }
+            state.scheduler.set_disk_behind(self.writes.are_full());
             let mut commands = state.scheduler.step(self.now(), event);
             // Requests to peers last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
@@ -374,6 +379,11 @@ impl Driver {
         self.state().scheduler.has_demand()
     }
 
+    /// Whether a bulk reader of a blob should ask for less.
+    pub(crate) fn is_throttled(&self, object: Object) -> bool {
+        self.state().scheduler.is_throttled(object)
+    }
+
     /// Records a peer's word about the size of a blob, and returns the size that this node goes by.
     pub(crate) fn claim_size(self: &Arc<Self>, from: Peer, object: Object, size: u64) -> Option<u64> {
         let cached = self.store.held(&object.0).map(|pin| pin.size());
@@ -443,6 +453,11 @@ impl Driver {
         let pieces = reader.pieces.clone();
         let object = context.access.object;
         let (id, event) = state.add_reader(reader, Some(pin));
+        if context.is_bulk {
+            state.scheduler.set_bulk(self.now(), object, true);
+        } else if context.verifies && context.urgency == Urgency::Demand && !context.whole {
+            state.windows.start_waits(self.epoch.elapsed());
+        }
         state.piece_budget.add(context, claims.iter().map(Claim::inflight));
         // Before the commands: the task that is spawned last runs first.
         self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
@@ -531,7 +546,8 @@ impl Driver {
         let part = urgent_part(context, wanted, extent.clone());
         // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
         let is_demand = context.urgency == Urgency::Demand;
-        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.peers.wants_proof());
+        let may_wait =
+            is_demand && !context.is_bulk && !context.no_peer && (context.verifies || !self.peers.wants_proof());
         (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
     }
 

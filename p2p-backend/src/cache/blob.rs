@@ -410,7 +410,7 @@ impl Blob {
     fn store(&self, piece: u64, bytes: &[Bytes], sum: &Sum) -> io::Result<()> {
         let files = self.files.open(true)?;
         let whole = match bytes {
-            [whole] if !self.is_large() => whole.clone(),
+            [whole] if !self.is_large() || whole.len() as u64 == PIECE => whole.clone(),
             // A segment would keep the whole buffer of its connection in memory.
             segments => buffers::filled(segments.iter().map(Bytes::len).sum(), |mut whole| {
                 segments.iter().try_for_each(|segment| whole.write_all(segment))
@@ -697,9 +697,9 @@ fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
     sorted.get(sorted.partition_point(|range| range.end <= piece)).is_some_and(|range| range.contains(&piece))
 }
 
-/// Copies from `bytes`, which begin at `start`: a slow caller would keep all of them in memory.
-fn part(bytes: &[u8], start: u64, within: &Range<u64>) -> Bytes {
-    Bytes::copy_from_slice(&bytes[(within.start - start) as usize..(within.end - start) as usize])
+/// `bytes` begin at the offset `start`.
+fn part(bytes: &Bytes, start: u64, within: &Range<u64>) -> Bytes {
+    buffers::part(bytes, (within.start - start) as usize..(within.end - start) as usize)
 }
 
 #[cfg(test)]

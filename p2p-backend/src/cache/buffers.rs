@@ -1,45 +1,35 @@
-//! Reuses the buffers of reads and writes. A new one would be zeroed, and often faulted in page by page.
+//! The bytes that the cache hands to callers.
 
-use std::sync::Mutex;
+use std::ops::Range;
 
 use bytes::Bytes;
-use nydus_host::sync::lock;
+use nydus_host::buffer::Buffer;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-const MAX_FREE: usize = 8;
-/// Sizes that recur are multiples of this.
-const UNIT: usize = 64 << 10;
+/// Parts that may share the buffer of their piece. Each keeps all of that in memory for as long as its caller takes.
+static SHARED_PARTS: Semaphore = Semaphore::const_new(16);
 
-static FREE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
-
-struct Buffer(Vec<u8>);
+struct SharedPart {
+    bytes: Bytes,
+    _permit: SemaphorePermit<'static>,
+}
 
 /// Returns `length` bytes, all of which `fill` must write: they may be those of an earlier read.
 pub(super) fn filled<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
-    let mut free = lock(&FREE);
-    let reused = free.iter().rposition(|buffer| buffer.len() == length).map(|at| free.remove(at));
-    drop(free);
-    let mut buffer = Buffer(reused.unwrap_or_else(|| vec![0; length]));
-    fill(&mut buffer.0).map(|()| Bytes::from_owner(buffer))
+    let mut buffer = Buffer::with_capacity(length);
+    fill(buffer.grow(length)).map(|()| Bytes::from_owner(buffer))
 }
 
-pub(super) fn release_all() {
-    lock(&FREE).clear();
-}
-
-impl AsRef<[u8]> for Buffer {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
+/// Returns a part of a piece, without a copy unless many callers are slow.
+pub(super) fn part(piece: &Bytes, within: Range<usize>) -> Bytes {
+    match SHARED_PARTS.try_acquire() {
+        Ok(permit) => Bytes::from_owner(SharedPart { bytes: piece.slice(within), _permit: permit }),
+        Err(_) => Bytes::copy_from_slice(&piece[within]),
     }
 }
 
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        if self.0.len().is_multiple_of(UNIT) {
-            let mut free = lock(&FREE);
-            if free.len() == MAX_FREE {
-                free.remove(0);
-            }
-            free.push(std::mem::take(&mut self.0));
-        }
+impl AsRef<[u8]> for SharedPart {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }

@@ -129,8 +129,9 @@ impl Table {
     /// Returns the total size of the ready pieces.
     pub(crate) fn stored(&self) -> u64 {
         let state = self.state();
-        let ready = (0..).zip(&state.pieces).filter(|(_, piece)| matches!(piece, Piece::Ready { .. }));
-        ready.map(|(piece, _)| self.length(piece)).sum()
+        let has_last = matches!(state.pieces.last(), Some(Piece::Ready { .. }));
+        let shortfall = if has_last { self.pieces() * PIECE - self.size } else { 0 };
+        state.ready as u64 * PIECE - shortfall
     }
 
     /// Whether no piece is ready.

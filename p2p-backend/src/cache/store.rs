@@ -368,6 +368,11 @@ impl Store {
         if self.data_dir.is_locked() { room } else { 0 }
     }
 
+    /// Keeps new pieces in memory for callers that are so many behind.
+    pub(crate) fn keep_recent(&self, pieces: u64) {
+        self.dir.recent.widen(pieces as usize);
+    }
+
     /// Whether this many bytes can be cached at once.
     pub(crate) fn fits(&self, size: u64) -> bool {
         fits(size, self.room())

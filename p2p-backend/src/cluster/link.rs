@@ -21,6 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Read buffer size: TLS alone would read 4 KiB at a time.
 const READ_BUFFER: usize = 32 << 10;
+/// The same at the end that receives pieces.
+const PIECE_READ_BUFFER: usize = 128 << 10;
 
 /// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames would wait behind
 /// them.
@@ -113,7 +115,7 @@ impl Linker {
             return Ok(Link { peer, stream: Box::new(stream) });
         };
         let name = ServerName::from(address.ip());
-        let stream = BufReader::with_capacity(READ_BUFFER, stream);
+        let stream = BufReader::with_capacity(PIECE_READ_BUFFER, stream);
         let handshake = TlsConnector::from(tls.client.clone()).connect(name, stream);
         let result = tokio::time::timeout(TIMEOUT, handshake).await;
         let mut stream = result.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Tls)?;

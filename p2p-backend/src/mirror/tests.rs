@@ -4,6 +4,7 @@ mod abandoned;
 mod auth;
 mod disk;
 mod hosts;
+mod large_blobs;
 mod layers;
 mod limits;
 mod priority;

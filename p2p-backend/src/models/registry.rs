@@ -12,6 +12,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use nydus_host::space::Size;
 use nydus_rafs::Digest;
+use nydus_registry::http::BULK;
 use nydus_registry::registry::head::CONFIRM;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
@@ -267,6 +268,7 @@ impl ModelRegistry {
             verifies: headers.contains_key(VERIFIES),
             whole: request.method == Method::GET
                 && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+            is_bulk: headers.contains_key(BULK),
             urgency: urgency(headers),
             ..context
         };

@@ -203,7 +203,13 @@ impl Worker {
 
     async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
-        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
+        let context = Arc::new(FetchContext {
+            urgency: Urgency::Prefetch,
+            verifies: true,
+            whole: true,
+            is_bulk: true,
+            ..context
+        });
         let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
         pin.note_stated(context.stated());
         let pieces = part.pieces.clone().unwrap_or_default();

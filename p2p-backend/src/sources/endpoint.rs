@@ -13,6 +13,7 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE, WARNING,
 };
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use nydus_registry::http::BULK;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
 use nydus_scheduler::{Access, AuthKeys, Object};
@@ -132,7 +133,8 @@ impl Endpoint {
             let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
             let is_same =
                 request.headers.get(IF_RANGE).is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
-            match self.open_range(&file, access, size, request.header(RANGE).filter(|_| is_same)).await {
+            let asked = request.header(RANGE).filter(|_| is_same);
+            match self.open_range(&file, access, size, asked, request.headers.contains_key(BULK)).await {
                 Ok((Opened { range, reader, first }, is_partial)) => {
                     if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
                         reader.prefetch_rest();
@@ -173,6 +175,7 @@ impl Endpoint {
         access: Access,
         size: u64,
         asked: Option<&str>,
+        is_bulk: bool,
     ) -> Result<(Opened, bool), Failure> {
         let (range, is_partial) = match Wanted::of(asked, size) {
             Wanted::Whole => (0..size, false),
@@ -196,8 +199,13 @@ impl Endpoint {
         let key = self.keys.key(&access);
         let credential = file.credential.clone();
         let whole = range == (0..size) || is_open_ended(asked);
-        let context =
-            Arc::new(FetchContext { key, credential, whole, ..FetchContext::new(access).ok_or(Failure::Path)? });
+        let context = Arc::new(FetchContext {
+            key,
+            credential,
+            whole,
+            is_bulk,
+            ..FetchContext::new(access).ok_or(Failure::Path)?
+        });
         let (mut opened, is_partial) = match self.resume(&pin, &context, range).await? {
             Some(opened) => (opened, is_partial),
             None => (self.verified(&pin, &context, 0..size), false),

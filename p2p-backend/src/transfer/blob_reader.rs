@@ -91,7 +91,7 @@ impl BlobReader {
         let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !direct;
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
-        let far = ReadAhead::new(&driver, &pin, &context, end);
+        let far = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
             expiry: Expiry::watch(&driver, &context),
             driver,
@@ -441,7 +441,7 @@ impl BlobReader {
         for (number, subscription) in &self.held {
             subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
         }
-        self.far.advance(&self.pin, &self.context, piece);
+        self.far.advance(&self.pin, piece);
         self.looked = Some(piece);
         Ok(())
     }

@@ -31,6 +31,8 @@ pub(crate) struct FetchContext {
     pub(crate) verifies: bool,
     /// The caller wants the whole blob, and waits longer for its first byte.
     pub(crate) whole: bool,
+    /// The caller has many such requests open, and adapts their number to the link.
+    pub(crate) is_bulk: bool,
     pub(crate) urgency: Urgency,
 }
 
@@ -40,7 +42,19 @@ impl FetchContext {
         let path = Origin::parse(&access.origin).blob_path(&scope::stated(&access.origin, access.object))?;
         let (key, manifest_types, credential, hops, no_peer, verifies, whole) = Default::default();
         let urgency = Urgency::Demand;
-        Some(Self { access, key, path, manifest_types, credential, hops, no_peer, verifies, whole, urgency })
+        Some(Self {
+            access,
+            key,
+            path,
+            manifest_types,
+            credential,
+            hops,
+            no_peer,
+            verifies,
+            whole,
+            is_bulk: false,
+            urgency,
+        })
     }
 
     /// Returns the name of the object in the cache.

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use nydus_host::buffer::Buffer;
 use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
@@ -12,7 +13,7 @@ use crate::cache::pieces::{Claim, PieceSource};
 use crate::origin::error::UpstreamError;
 
 /// The bytes of a piece that a peer has sent so far.
-pub(super) type Draft = Arc<Mutex<Vec<u8>>>;
+pub(super) type Draft = Arc<Mutex<Buffer>>;
 type Key = (Digest, u32);
 
 /// A claim lives as long as its owner.
@@ -42,9 +43,9 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct InflightPieces {
     entries: HashMap<Key, Entry>,
-    drafts: HashMap<Key, Vec<Weak<Mutex<Vec<u8>>>>>,
+    drafts: HashMap<Key, Vec<Weak<Mutex<Buffer>>>>,
     /// The longest interrupted draft, for the next peer to resume.
-    interrupted: HashMap<Key, Vec<u8>>,
+    interrupted: HashMap<Key, Buffer>,
 }
 
 impl InflightPieces {
@@ -90,8 +91,9 @@ impl InflightPieces {
         drafts.retain(|draft| draft.strong_count() > 0);
         let mut live = drafts.iter().filter_map(Weak::upgrade);
         let live = live.find_map(|draft| prefix(&draft.lock().unwrap_or_else(PoisonError::into_inner)));
-        let mut bytes = live.or_else(|| prefix(self.interrupted.get(&key).map_or(&[], Vec::as_slice)))?;
-        bytes.reserve_exact(within.len());
+        let begun = live.or_else(|| prefix(self.interrupted.get(&key).map_or(&[], Buffer::as_ref)))?;
+        let mut bytes = Buffer::with_capacity(within.end);
+        bytes.extend_from_slice(&begun);
         let draft = Arc::new(Mutex::new(bytes));
         drafts.push(Arc::downgrade(&draft));
         Some(draft)

@@ -101,25 +101,26 @@ impl Requester {
             size_at_peer: None,
             coming: None,
         };
+        let is_bulk = state.scheduler.requests_in_bulk(request.object);
         let task = self.driver.tasks.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
             let Some(node) = own.driver.peers.node() else { return };
-            let end =
-                match node.request_with(&member, request.encode().into(), &|| own.driver.connecting(outgoing)).await {
-                    Ok(answer) => receiver.receive(answer).await,
-                    Err(error) => {
-                        tracing::debug!(%to, %error, "piece request failed");
-                        match error {
-                            RequestError::Status { .. } => End::Declined,
-                            // An overloaded peer looks the same. A dead one refuses the next connection.
-                            RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
-                            RequestError::Http(_) => End::Broken,
-                            _ => End::Refused,
-                        }
+            let message = if is_bulk { request.encode_as_bulk() } else { request.encode() };
+            let end = match node.request_with(&member, message.into(), &|| own.driver.connecting(outgoing)).await {
+                Ok(answer) => receiver.receive(answer).await,
+                Err(error) => {
+                    tracing::debug!(%to, %error, "piece request failed");
+                    match error {
+                        RequestError::Status { .. } => End::Declined,
+                        // An overloaded peer looks the same. A dead one refuses the next connection.
+                        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
+                        RequestError::Http(_) => End::Broken,
+                        _ => End::Refused,
                     }
-                };
+                }
+            };
             receiver.end(end);
         });
         state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
@@ -266,7 +267,7 @@ impl Receiver {
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }
-        let bytes = Bytes::from(std::mem::take(&mut *draft.lock().unwrap_or_else(PoisonError::into_inner)));
+        let bytes = Bytes::from_owner(std::mem::take(&mut *draft.lock().unwrap_or_else(PoisonError::into_inner)));
         let sum = *hash.finalize().as_bytes();
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
         let attestation = signed.map(|signed| PieceAttestation { by: signed.by, sum: signed.sum });

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::StatusCode;
 use nydus_host::sync::lock;
-use nydus_registry::http::{Contact, HttpError};
+use nydus_host::window::Bounds;
+use nydus_registry::http::{Bulk, Contact, HttpError};
 use nydus_registry::registry::head::{content_range, length, no_blob};
-use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::grid::{GROUP, PIECE};
 use nydus_scheduler::port::{ReadEnd, ReadRequest, Upstream};
 use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Access, Event, Object};
@@ -24,6 +25,7 @@ use super::inflight::{Entry, Owner};
 use super::peer_requests::STEP_TIME;
 use super::sparse::read_sparse;
 use super::storing::READERS_FIRST;
+use super::stragglers::{Step, StepTimer};
 use super::{Driver, DriverState, reach};
 use crate::cache::blob::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
@@ -114,6 +116,9 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
     let answered = CancellationToken::new();
     let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
+    // The first bytes of a blob, and the single pieces of a start, do not wait for a new connection.
+    let is_long = request.pieces.len() >= GROUP as usize && piece > 0;
+    context.is_bulk = is_long || (state.scheduler.is_bulk(access.object) && first.is_none());
     let transfer = Transfer {
         driver: driver.clone(),
         context,
@@ -136,6 +141,11 @@ impl Transfer {
         let reading = async {
             match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
                 Some((first, memory)) => read_sparse(&self, first, memory).await,
+                None if self.context.is_bulk => {
+                    let has_window = self.driver.state().scheduler.is_bulk(self.request.object);
+                    let bulk = if has_window { Bulk::default() } else { Bulk::fixed() };
+                    bulk.of(self.read_in_order()).await
+                }
                 None => self.read_in_order().await,
             }
         };
@@ -153,6 +163,14 @@ impl Transfer {
         let id = self.request.reading;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
+            // Some servers limit concurrent requests with 403. If it is meant, the oldest read gets it too.
+            let is_surplus = matches!(error, UpstreamError::Refused { status: StatusCode::FORBIDDEN, .. })
+                && self.context.is_bulk
+                && !self.request.authorizes
+                && state.reads.iter().any(|(other, read)| *other < id && read.object() == self.request.object);
+            if is_surplus {
+                return ReadEnd::Failed;
+            }
             let end = match &error {
                 UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
                 // A peer that lists the registry then reads it itself.
@@ -185,7 +203,10 @@ impl Transfer {
         let pieces = &self.request.pieces;
         let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
-        let Some((pin, mut body)) = self.open(range.clone(), self.request.size).await? else {
+        let is_large = self.request.size.is_some_and(|size| size > Bounds::MIRROR.least);
+        let may_repeat = is_large && self.request.upstream == Upstream::Registry;
+        let mut timer = self.driver.usual_times.timer(may_repeat.then_some(self.request.object));
+        let Some((pin, mut body)) = self.open_in_time(range.clone(), &mut timer).await? else {
             return Ok(ReadEnd::RangesIgnored);
         };
         let mut may_reconnect = self.context.whole && self.request.upstream == Upstream::Registry;
@@ -198,9 +219,19 @@ impl Transfer {
             prefix.iter().for_each(|bytes| _ = hash.update(bytes));
             let start = body.at;
             let mut _expected = None;
+            timer.begin();
             while body.at < extent.end {
                 let at = body.at;
-                let bytes = match self.next(&mut body, extent.end).await {
+                let Some(next) = timer.limit(Step::Piece, self.next(&mut body, extent.end)).await else {
+                    drop(body);
+                    let Some((_, rest)) = self.open_in_time(at..range.end, &mut timer).await? else {
+                        return Ok(ReadEnd::RangesIgnored);
+                    };
+                    body = rest;
+                    timer.begin();
+                    continue;
+                };
+                let bytes = match next {
                     // The end of this read would break its uploads off, and their receivers would read the same registry.
                     Err(error @ UpstreamError::Silent { .. })
                         if may_reconnect && at > range.start && !self.driver.state().uploads.is_empty() =>
@@ -213,6 +244,7 @@ impl Transfer {
                 };
 
                 if body.at == extent.end {
+                    timer.end(Step::Piece);
                     _expected = Some(self.driver.writes.expect().await);
                 }
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
@@ -224,6 +256,25 @@ impl Transfer {
             self.complete(piece, hash.finalize().into());
         }
         Ok(ReadEnd::Finished)
+    }
+
+    /// Like [`Self::open`], and repeats a request that takes much longer than the others.
+    async fn open_in_time(
+        &self,
+        range: Range<u64>,
+        timer: &mut StepTimer<'_>,
+    ) -> Result<Option<(Pin, Body)>, UpstreamError> {
+        loop {
+            timer.begin();
+            let opening = Box::pin(self.open(range.clone(), self.request.size));
+            let Some(opened) = timer.limit(Step::Headers, opening).await.transpose()? else { continue };
+            if opened.as_ref().is_some_and(|(_, body)| body.answer.is_ranged()) {
+                timer.end(Step::Headers);
+            } else {
+                timer.disable();
+            }
+            return Ok(opened);
+        }
     }
 
     /// Requests a range and checks the headers. None if the whole blob comes instead, which a peer is to take.

@@ -12,6 +12,7 @@ use super::context::FetchContext;
 use super::inflight::{InflightPieces, Owner};
 use super::peer_requests::{Arrived, PeerRequest};
 use super::piece_budget::{BUDGET, PieceBudget, WINDOW};
+use super::read_ahead::Windows;
 use super::readers::LocalReader;
 use super::registry_reads::Read;
 use super::uncached::UncachedPieces;
@@ -30,6 +31,7 @@ pub(super) struct DriverState {
     pub(super) uncached: UncachedPieces,
     pub(super) readers: BTreeMap<ReaderId, LocalReader>,
     pub(super) piece_budget: PieceBudget,
+    pub(super) windows: Windows,
     pub(super) peer_requests: HashMap<OutgoingId, PeerRequest>,
     pub(super) uploads: HashMap<IncomingId, ResponseWriter>,
     pub(super) reads: HashMap<RegistryReadId, Read>,
@@ -50,6 +52,7 @@ impl DriverState {
             uncached: UncachedPieces::default(),
             readers: BTreeMap::new(),
             piece_budget: PieceBudget::default(),
+            windows: Windows::default(),
             peer_requests: HashMap::new(),
             uploads: HashMap::new(),
             reads: HashMap::new(),

@@ -73,6 +73,13 @@ impl Storer {
         }
         let bytes = claim.inflight().clone();
         let write = self.driver.writes.begin();
+        if self.driver.writes.are_full() {
+            let driver = self.driver.clone();
+            self.driver.tasks.spawn(async move {
+                driver.writes.room().await;
+                driver.feed(Event::Tick);
+            });
+        }
         self.driver.tasks.spawn_blocking(move || {
             let _permits = permits;
             std::thread::sleep(READERS_FIRST);

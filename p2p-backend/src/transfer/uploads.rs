@@ -46,8 +46,8 @@ pub(crate) struct Uploader {
 }
 
 impl PeerHandler for Uploader {
-    fn requested(&self, from: Peer, request: &[u8]) -> Result<Parts, String> {
-        let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
+    fn requested(&self, from: Peer, message: &[u8]) -> Result<Parts, String> {
+        let request = PieceRequest::decode(message).map_err(|error| error.to_string())?;
         let own = self.clone();
         let (writer, queued) = mpsc::unbounded_channel();
         let (connection, parts) = mpsc::channel(BUFFERED);
@@ -61,6 +61,9 @@ impl PeerHandler for Uploader {
         state.next += 1;
         let incoming = IncomingId(state.next);
         state.uploads.insert(incoming, writer);
+        if request.is_bulk_in(message) {
+            state.scheduler.mark_as_bulk(incoming);
+        }
         let digest = request.object.0;
         let mut requested = Some(Event::Requested { from, incoming, request });
         self.driver.feed_all(&mut state, requested.take_if(|_| !self.driver.store.is_asleep(&digest)));

@@ -7,6 +7,8 @@ use tokio::time::Instant;
 
 /// With so many, no read begins another piece.
 const MAX_PENDING: usize = 32;
+/// With so many, no peer is asked either. Each running read may add one to [`MAX_PENDING`].
+const FULL: usize = 128;
 /// A disk that completes no write for this long is no place for the pieces of peers.
 const BEHIND: Duration = Duration::from_millis(500);
 /// After this time it hangs.
@@ -53,6 +55,11 @@ impl Writes {
     pub(super) fn are_behind(&self) -> bool {
         let state = self.state.borrow();
         state.pending > 0 && state.progress.elapsed() >= BEHIND
+    }
+
+    pub(super) fn are_full(&self) -> bool {
+        let state = self.state.borrow();
+        state.pending >= FULL && state.progress.elapsed() < HUNG
     }
 
     /// Waits until there is room for another piece, or the disk hangs.

@@ -45,6 +45,11 @@ impl Answer {
             && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
     }
 
+    /// Whether the upstream sends just this range.
+    pub(crate) fn is_ranged(&self) -> bool {
+        self.status == StatusCode::PARTIAL_CONTENT && matches!(self.body, Payload::Wire(_))
+    }
+
     /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
     pub(crate) fn brings_all(&self) -> bool {
         match &self.body {

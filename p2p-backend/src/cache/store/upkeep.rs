@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
+use nydus_host::buffer::Buffer;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::{Store, StoreError};
-use crate::cache::buffers;
 use crate::cache::files::Stamp;
 
 /// How long after its last read a blob's files are closed, and after which it may fall asleep.
@@ -54,7 +54,7 @@ impl<'s> Caretaker<'s> {
         let idle_since = self.store.dir.now().saturating_sub(IDLE);
         self.store.dir.close_older(idle_since);
         self.store.dir.recent.drop_older(idle_since);
-        buffers::release_all();
+        Buffer::release_unused();
         let removed = self.store.index().shrink(idle_since, &self.store.retained());
         removed.into_iter().for_each(|digest| self.store.notify(digest, Vec::new()));
         self.store.overhead.store(self.store.data_dir.overhead(), Ordering::Relaxed);
