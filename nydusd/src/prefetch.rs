@@ -5,6 +5,7 @@
 //! | [`stages`] | the mount | the profile and the prefetch table through [`startup`], then the rest through [`bulk`] |
 //! | [`related`] | the first read of a file | libraries and modules that the file will load |
 //! | [`readahead`] | a miss | the following chunks of the blob |
+//! | [`large_files`] | a long sequential read | as much of the file as fills the link |
 //! | [`completion`] | long use | all that is missing |
 //!
 //! They coordinate through the [`Forecast`]. The [`Recorder`] writes the profile for the next start.
@@ -15,6 +16,7 @@ pub(crate) mod completion;
 mod file_list;
 pub(crate) mod forecast;
 mod image;
+mod large_files;
 mod metrics;
 pub(crate) mod profile;
 pub(crate) mod readahead;

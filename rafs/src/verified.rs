@@ -49,9 +49,9 @@ pub enum ChunkError {
 /// The plain bytes of a chunk, known to match its digest.
 #[derive(Debug)]
 #[must_use]
-pub struct Verified<'c> {
+pub struct Verified<'c, B = Vec<u8>> {
     chunk: &'c Chunk,
-    bytes: Vec<u8>,
+    bytes: B,
     is_checked: bool,
 }
 
@@ -130,11 +130,7 @@ impl<'c> Verified<'c> {
 
     /// Checks the length and digest of bytes that are already decoded.
     pub fn check(chunk: &'c Chunk, bytes: Vec<u8>) -> Result<Self, ChunkError> {
-        let Some(digest) = chunk.digest else { return Err(ChunkError::NoDigest { chunk: chunk.index }) };
-        if bytes.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(&bytes) != digest {
-            return Err(ChunkError::Mismatch { chunk: chunk.index });
-        }
-        Ok(Self { chunk, bytes, is_checked: true })
+        Self::check_in(chunk, bytes)
     }
 
     /// Decodes stored bytes without checking the digest.
@@ -144,14 +140,31 @@ impl<'c> Verified<'c> {
     pub fn trusting(chunk: &'c Chunk, stored: &[u8]) -> Result<Self, ChunkError> {
         Decoder::default().trusting(chunk, stored)
     }
+}
+
+impl<'c, B: AsRef<[u8]>> Verified<'c, B> {
+    /// Like [`Verified::check`], for bytes in any kind of buffer.
+    pub fn check_in(chunk: &'c Chunk, bytes: B) -> Result<Self, ChunkError> {
+        let Some(digest) = chunk.digest else { return Err(ChunkError::NoDigest { chunk: chunk.index }) };
+        let plain = bytes.as_ref();
+        if plain.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(plain) != digest {
+            return Err(ChunkError::Mismatch { chunk: chunk.index });
+        }
+        Ok(Self { chunk, bytes, is_checked: true })
+    }
+
+    /// Moves the bytes into another kind of buffer.
+    pub fn into_buffer<C: From<B>>(self) -> Verified<'c, C> {
+        Verified { chunk: self.chunk, bytes: self.bytes.into(), is_checked: self.is_checked }
+    }
 
     /// Returns the plain bytes.
     pub fn bytes(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.as_ref()
     }
 
     /// Consumes the proof and returns the plain bytes.
-    pub fn into_bytes(self) -> Vec<u8> {
+    pub fn into_bytes(self) -> B {
         self.bytes
     }
 

@@ -217,9 +217,10 @@ impl BlobCache {
     }
 
     /// Publishes a chunk to its waiters and stores it.
-    pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_>, fill: Fill) -> (Bytes, Stored) {
+    pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_, Bytes>, fill: Fill) -> (Bytes, Stored) {
         debug_assert!(std::ptr::eq(claim.chunk(), verified.chunk()));
-        let (checked, bytes) = (verified.is_checked(), Bytes::from(verified.into_bytes()));
+        let checked = verified.is_checked();
+        let bytes = verified.into_bytes();
         self.shared.history.note_fetch(&self.blob, &claim.chunk().plain);
         if fill == Fill::Streamed {
             self.unread().put(claim.slot(), bytes.clone());
@@ -271,7 +272,9 @@ impl BlobCache {
                 }
             }
         }
-        self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (bytes.clone(), checked));
+        // It may be a part of a response, and would keep all of that.
+        let own = if is_bulk { Bytes::copy_from_slice(bytes) } else { bytes.clone() };
+        self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (own, checked));
         drop(claim);
         Stored::Memory
     }

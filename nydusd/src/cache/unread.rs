@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_host::buffer::Buffer;
 
 use super::state::Slot;
 
-/// Bytes, for all blobs of a directory: the read-ahead of four streams.
-const CAPACITY: usize = 64 << 20;
+/// Bytes, for all blobs of a directory: the part of the widest read-ahead that is no longer in transit.
+const CAPACITY: usize = 96 << 20;
 const LIFETIME: Duration = Duration::from_secs(2);
 
 /// A FIFO of verified chunks.
@@ -52,11 +53,14 @@ impl Unread {
         if entries[at].left == 0 { self.remove(&mut entries, at) } else { Some(entries[at].bytes.clone()) }
     }
 
-    /// Drops the chunks that no reader came for.
+    /// Drops the chunks that no reader came for, and after the last one the spare buffers.
     pub(super) fn expire(&self) {
         let mut entries = self.entries();
         while entries.front().is_some_and(|entry| entry.added.elapsed() > LIFETIME) {
             self.remove(&mut entries, 0);
+        }
+        if entries.is_empty() {
+            Buffer::release_unused();
         }
     }
 

@@ -99,7 +99,7 @@ impl CachedBlob {
     }
 
     /// Answers the claim's waiters and stores the chunk. Blocks.
-    pub(crate) fn insert(&self, claim: Claim, verified: Verified<'_>, fill: Fill) -> (Bytes, Stored) {
+    pub(crate) fn insert(&self, claim: Claim, verified: Verified<'_, Bytes>, fill: Fill) -> (Bytes, Stored) {
         self.cache.insert(claim, verified, fill)
     }
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
-use nydus_registry::{Priority, Urgency};
+use nydus_rafs::{BlobId, BlobInfo, Chunk, ChunkTable};
+use nydus_registry::http::Bulk;
+use nydus_registry::{Priority, SourceError, Urgency};
 use tokio::sync::OnceCell;
 
 use super::error::ReadError;
@@ -17,12 +18,17 @@ use super::recovery::Recovery;
 use super::source::Source;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
-use crate::cache::{CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Fill, InflightChunk, ranges};
+use crate::cache::{
+    CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Fill, InflightChunk, is_verbatim, ranges,
+};
 
 /// Concurrent requests of one call.
 const MAX_CONCURRENT: usize = 8;
 /// A reader waits this long for a prefetch that it has joined, and then fetches the chunk on demand.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+/// Tries of a read that gets 403 beside prefetch, and the growth of the pause between them.
+const MAX_FORBIDDEN: u32 = 6;
+const FORBIDDEN_PAUSE: Duration = Duration::from_millis(250);
 /// Stored bytes of one request to a source that ignores ranges.
 const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
 /// So many plain bytes of a blob go through the page cache: a start reads them in small parts, and must not wait for the disk.
@@ -98,11 +104,34 @@ impl Fetcher {
         // The blob is asked for even during a recovery: it may be back, and the other layer may be false.
         let outcome = tokio::select! {
             biased;
-            outcome = self.fetch_from_blob(cached, chunks.clone()) => outcome,
+            outcome = self.fetch_beside_prefetch(cached, chunks.clone()) => outcome,
             Some(recovered) = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
         };
         let Err(error) = outcome else { return outcome };
         self.recover_after(&error, cached, chunks, Urgency::Demand).await.ok_or(error)
+    }
+
+    /// Some servers limit concurrent requests with 403, so that is not final while prefetch gets bytes.
+    async fn fetch_beside_prefetch(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        chunks: Range<usize>,
+    ) -> Result<ChunkBytes, ReadError> {
+        let mut _waiting = None;
+        let mut tries = 0;
+        loop {
+            let delivered = self.queue.delivered();
+            let outcome = self.fetch_from_blob(cached, chunks.clone()).await;
+            tries += 1;
+            if tries == MAX_FORBIDDEN || !outcome.as_ref().is_err_and(is_forbidden) {
+                return outcome;
+            }
+            _waiting = Some(self.queue.wait());
+            tokio::time::sleep(FORBIDDEN_PAUSE * tries).await;
+            if self.queue.delivered() == delivered {
+                return outcome;
+            }
+        }
     }
 
     async fn fetch_from_blob(
@@ -169,6 +198,22 @@ impl Fetcher {
         }
     }
 
+    /// Like [`Self::prefetch`] for one request of a bulk transfer, which is sent at once if it may be.
+    pub(crate) async fn prefetch_bulk(
+        self: &Arc<Self>,
+        chunks: Range<usize>,
+        priority: FetchPriority,
+        bulk: &Bulk,
+    ) -> Result<(), ReadError> {
+        let cached = self.cached().await?;
+        let decoded =
+            cached.chunks(chunks.clone()).iter().filter(|chunk| !is_verbatim(chunk)).map(Chunk::plain_len).sum();
+        match self.queue.admit_bulk(priority, cached.span_len(chunks.clone()), decoded) {
+            Some(permit) => bulk.of(self.prefetch_group(chunks.collect(), Some(permit))).await,
+            None => bulk.of(self.prefetch(chunks, self.context.max_request, priority)).await,
+        }
+    }
+
     /// Fetches the missing ones of some adjacent chunks. They are claimed only here, so that no reader waits for a queued request.
     pub(crate) async fn prefetch_group(
         self: &Arc<Self>,
@@ -189,10 +234,17 @@ impl Fetcher {
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
         let transfers =
             groups.into_iter().map(|group| self.transfer(cached, group, Urgency::Prefetch, permit.as_ref()));
+        let takeover = async {
+            signal.raised().await;
+            match permit.as_ref().filter(|permit| permit.is_bulk()) {
+                Some(permit) => permit.falls_behind(TAKEOVER_DELAY).await,
+                None => tokio::time::sleep(TAKEOVER_DELAY).await,
+            }
+        };
         tokio::select! {
             done = try_join_all(transfers) => done.map(drop),
             // Dropping the transfers releases their claims to the reader.
-            () = async { signal.raised().await; tokio::time::sleep(TAKEOVER_DELAY).await } => Ok(()),
+            () = takeover => Ok(()),
             // A mirror may queue a request of low priority indefinitely, and the route has its own timeouts.
             () = async { priority.raised().await; tokio::time::sleep(deadline).await } => {
                 Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
@@ -265,6 +317,11 @@ impl Drop for Fetcher {
             self.context.runtime.spawn_blocking(move || cached.seal());
         }
     }
+}
+
+fn is_forbidden(error: &ReadError) -> bool {
+    let ReadError::Unavailable { last, .. } = error else { return false };
+    matches!(&**last, SourceError::Denied { source, .. } if source.status().is_some_and(|status| status == 403))
 }
 
 fn mirror_priority(permit: Option<&Permit>) -> Priority {

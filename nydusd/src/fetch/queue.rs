@@ -9,6 +9,9 @@
 //! | a reader has waited recently, or the request is for a start | twice the bandwidth-delay product |
 //! | otherwise | [`OPEN`] |
 //!
+//! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the process has memory
+//! for them.
+//!
 //! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent request here.
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,8 +19,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use nydus_host::window::{Bounds, Window};
 use nydus_registry::Priority;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 const CONTENDED: u64 = 1 << 20;
@@ -29,6 +33,21 @@ pub(crate) const SMALL_REQUEST: u64 = CONTENDED / 2;
 pub(crate) const MAX_REQUESTS: usize = 32;
 /// A reader that has waited is likely to wait again within this time.
 const RECENTLY: Duration = Duration::from_millis(250);
+
+/// For the readers of large files. A start may have to wait behind one round.
+const READERS: Bounds = Bounds {
+    first: OPEN,
+    least: 4 << 20,
+    least_share: 2 << 20,
+    most: 192 << 20,
+    longest_round: Duration::from_secs(1),
+};
+/// Half the time that a prefetch gives a mirror.
+const MAX_BACKLOG: Duration = Duration::from_millis(3750);
+/// The bytes of all bulk requests of the process.
+static BULK_MEMORY: Semaphore = Semaphore::const_new(READERS.most as usize);
+/// What a smaller one takes of that, which limits the connections to 64.
+const MIN_BULK_COST: u64 = READERS.most / 64;
 
 /// The order of admission, the most urgent first. Within a variant, lower numbers go first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,8 +79,18 @@ impl FetchQueues {
     }
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct FetchQueue(Mutex<State>);
+#[derive(Debug)]
+pub(crate) struct FetchQueue {
+    state: Mutex<State>,
+    window: Mutex<Window>,
+    created: Instant,
+}
+
+impl Default for FetchQueue {
+    fn default() -> Self {
+        Self { state: Mutex::default(), window: Mutex::new(Window::new(READERS)), created: Instant::now() }
+    }
+}
 
 /// Priority and arrival number.
 type QueueKey = (FetchPriority, u64);
@@ -103,6 +132,8 @@ pub(crate) struct Permit {
     delivered_before: u64,
     /// Behind many outstanding bytes the time to the first byte measures the backlog, and the limit would feed itself.
     measures_latency: bool,
+    /// Set if it has passed the queue, which then does not count it.
+    bulk_memory: Option<SemaphorePermit<'static>>,
 }
 
 /// Counts a waiting reader until it is dropped.
@@ -112,7 +143,40 @@ pub(crate) struct Waiting<'l>(&'l Arc<FetchQueue>);
 
 impl FetchQueue {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lends the window of the readers of large files, with its time.
+    pub(crate) fn window<T>(&self, with: impl FnOnce(&mut Window, Duration) -> T) -> T {
+        with(&mut self.window.lock().unwrap_or_else(PoisonError::into_inner), self.created.elapsed())
+    }
+
+    /// Returns the bytes that all permits have received.
+    pub(super) fn delivered(&self) -> u64 {
+        self.state().delivered
+    }
+
+    /// Returns how many bytes can be requested at once before a slow link would make them time out.
+    pub(crate) fn max_backlog(&self) -> u64 {
+        let state = self.state();
+        if state.rate > 0.0 { (state.rate * (state.latency + MAX_BACKLOG.as_secs_f64())) as u64 } else { u64::MAX }
+    }
+
+    /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the response.
+    pub(super) fn admit_bulk(self: &Arc<Self>, class: FetchPriority, bytes: u64, decoded: u64) -> Option<Permit> {
+        let cost = u32::try_from((bytes + decoded).max(MIN_BULK_COST)).ok().filter(|_| !self.is_contended())?;
+        Some(Permit {
+            bulk_memory: Some(BULK_MEMORY.try_acquire_many(cost).ok()?),
+            priority: if class >= FetchPriority::Bulk { Priority::low() } else { Priority::high() },
+            class,
+            queue: self.clone(),
+            ticket: 0,
+            bytes,
+            outstanding: AtomicU64::new(bytes),
+            since: Instant::now(),
+            delivered_before: self.delivered(),
+            measures_latency: false,
+        })
     }
 
     pub(crate) fn wait(self: &Arc<Self>) -> Waiting<'_> {
@@ -120,8 +184,13 @@ impl FetchQueue {
         Waiting(self)
     }
 
+    /// Forgets the last wait, which was that of a bulk reader. A start will soon wait again.
+    pub(crate) fn forget_wait(&self) {
+        self.state().last_wait = None;
+    }
+
     /// Returns whether a reader waits or has waited recently.
-    pub(super) fn is_contended(&self) -> bool {
+    pub(crate) fn is_contended(&self) -> bool {
         self.state().is_contended()
     }
 
@@ -157,6 +226,7 @@ impl FetchQueue {
                 since: Instant::now(),
                 delivered_before: state.delivered,
                 measures_latency: state.outstanding <= SMALL_REQUEST,
+                bulk_memory: None,
             };
             state.requests += 1;
             state.granted += bytes;
@@ -200,17 +270,37 @@ impl State {
 }
 
 impl Permit {
+    pub(super) fn is_bulk(&self) -> bool {
+        self.bulk_memory.is_some()
+    }
+
+    /// Waits until it has had an `interval` without bytes, or nearly without competition. Until then the link is full, and a new request
+    /// would only lose what has arrived.
+    pub(super) async fn falls_behind(&self, interval: Duration) {
+        loop {
+            let outstanding = self.outstanding.load(Ordering::Relaxed);
+            let delivered = self.queue.delivered();
+            tokio::time::sleep(interval).await;
+            let own = outstanding - self.outstanding.load(Ordering::Relaxed);
+            if own == 0 || self.queue.delivered() - delivered < own + own / 2 {
+                return;
+            }
+        }
+    }
+
     /// Releases received bytes, and updates the estimates.
     pub(super) fn arrived(&self, bytes: u64) {
         self.queue.change(|state| {
             let (before, seconds) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed().as_secs_f64());
             let bytes = bytes.min(before);
             self.outstanding.store(before - bytes, Ordering::Relaxed);
-            state.outstanding -= bytes;
+            if !self.is_bulk() {
+                state.outstanding -= bytes;
+            }
             state.delivered += bytes;
             let met_no_queue =
                 self.measures_latency || state.delivered - bytes - self.delivered_before <= SMALL_REQUEST;
-            if before == self.bytes && met_no_queue {
+            if before == self.bytes && met_no_queue && !self.is_bulk() {
                 state.latency = if state.latency > 0.0 { (3.0 * state.latency + seconds) / 4.0 } else { seconds };
             }
             if bytes > 0 && bytes == before {
@@ -224,6 +314,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
+        if self.is_bulk() {
+            return;
+        }
         self.queue.change(|state| {
             state.bulk.remove(&self.ticket);
             state.requests -= 1;
@@ -252,6 +345,22 @@ mod tests {
 
     fn admit_all(queue: &Arc<FetchQueue>, class: FetchPriority, bytes: u64) -> Vec<Permit> {
         std::iter::from_fn(|| queue.admit(class, bytes).now_or_never()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bulk_request_on_a_full_link_is_not_taken_over() {
+        let queue = Arc::<FetchQueue>::default();
+        let [own, other] = [(); 2].map(|()| queue.admit_bulk(FetchPriority::ReadAhead, 4 * QUARTER, 0).unwrap());
+        let interval = Duration::from_secs(2);
+        let mut behind = std::pin::pin!(own.falls_behind(interval));
+        for _ in 0..5 {
+            assert!((&mut behind).now_or_never().is_none());
+            tokio::time::sleep(interval).await;
+            own.arrived(1000);
+            other.arrived(QUARTER);
+        }
+        assert!(behind.now_or_never().is_some(), "the other one has ended");
+        assert!(queue.max_backlog() < 2 * QUARTER, "{}", queue.max_backlog());
     }
 
     #[tokio::test(start_paused = true)]

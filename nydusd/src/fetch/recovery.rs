@@ -302,7 +302,7 @@ impl Pass {
             ClaimResult::Inflight(fetch) => Err(fetch),
             ClaimResult::Claimed(claim) => {
                 let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE { Fill::Buffered } else { Fill::Background };
-                let (_, place) = self.cached.insert(claim, verified, fill);
+                let (_, place) = self.cached.insert(claim, verified.into_buffer(), fill);
                 match place {
                     Stored::File => self.context.counters.chunks.add(1),
                     Stored::Memory => self.context.counters.unwritten_chunks.add(1),

@@ -18,7 +18,7 @@ pub(super) struct Arrived {
 
 pub(super) struct ChunkStream<'g> {
     start: u64,
-    verify: bool,
+    releases_early: bool,
     permit: Option<&'g Permit>,
     /// The unreleased claims by offset, and the most bytes that one attempt has received.
     pending: Mutex<(VecDeque<Claim>, u64)>,
@@ -30,11 +30,11 @@ impl<'g> ChunkStream<'g> {
     pub(super) fn new(
         claims: Vec<Claim>,
         start: u64,
-        verify: bool,
+        releases_early: bool,
         permit: Option<&'g Permit>,
     ) -> (Self, mpsc::UnboundedReceiver<Arrived>) {
         let (early, receiver) = mpsc::unbounded_channel();
-        (Self { start, verify, permit, pending: Mutex::new((claims.into(), 0)), early }, receiver)
+        (Self { start, releases_early, permit, pending: Mutex::new((claims.into(), 0)), early }, receiver)
     }
 
     /// `bytes` are all that the current attempt has received.
@@ -47,7 +47,7 @@ impl<'g> ChunkStream<'g> {
         *most = length.max(*most);
         // The attempt may still fail, so only chunks with a digest are released early.
         let is_here = |claim: &&Claim| {
-            self.verify && claim.chunk().digest.is_some() && claim.chunk().stored.end <= self.start + length
+            self.releases_early && claim.chunk().digest.is_some() && claim.chunk().stored.end <= self.start + length
         };
         let count = pending.iter().take_while(is_here).count();
         // The last chunks are decoded from the complete response, without a copy.

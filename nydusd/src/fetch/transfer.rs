@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_host::uncached;
-use nydus_rafs::BlobId;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
+use nydus_rafs::{BlobId, Chunk};
 use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
@@ -23,6 +23,9 @@ use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Scope, Stored, is_verbatim, ranges};
 use crate::trace::{Activity, TRACE};
+
+/// The largest response whose chunks share its buffer. Each of them keeps all of it in memory.
+const MAX_SHARED: u64 = 4 << 20;
 
 /// Shared by the fetches of one image.
 #[derive(Debug, Clone)]
@@ -69,7 +72,10 @@ impl Transfer<'_> {
         let positions = claims.iter().map(Claim::at);
         let chunks = positions.clone().min().unwrap_or(0)..positions.clone().max().map_or(0, |last| last + 1);
         let span = self.cached.span(positions);
-        let (stream, mut early) = ChunkStream::new(claims, span.start, self.context.dir.verifies(), self.permit);
+        // A chunk that is released early is a copy.
+        let is_bulk = self.permit.is_some_and(Permit::is_bulk);
+        let releases_early = self.context.dir.verifies() && !(is_bulk && span.end - span.start <= MAX_SHARED);
+        let (stream, mut early) = ChunkStream::new(claims, span.start, releases_early, self.permit);
         let request = async {
             let progress = |bytes: &[u8]| stream.progress(bytes);
             let read =
@@ -164,18 +170,18 @@ impl Transfer<'_> {
             let (mut valid, mut invalid) = Decoded::default();
             // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
             let mut decoder = Decoder::default();
-            let (is_alone, mut stored) = (claims.len() == 1, stored);
+            let shares =
+                verify && can_share(&claims, stored.len() as u64) && (claims.len() == 1 || fill != Fill::Buffered);
             let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
             for claim in awaited.into_iter().chain(others) {
                 let (at, began) = (claim.at(), Instant::now());
                 let chunk = cached.layout.chunk(at);
                 let decode = if verify && chunk.digest.is_some() { Decoder::decode } else { Decoder::trusting };
-                let is_whole_response = is_alone && chunk.stored == (start..start + stored.len() as u64);
-                let verified = if is_whole_response && is_verbatim(chunk) && verify && chunk.digest.is_some() {
-                    // Spares a copy.
-                    Verified::check(chunk, std::mem::take(&mut stored).into())
+                let own = ranges::slice(&stored, start, &chunk.stored);
+                let verified = if shares {
+                    Verified::check_in(chunk, stored.slice_ref(own))
                 } else {
-                    decode(&mut decoder, chunk, ranges::slice(&stored, start, &chunk.stored))
+                    decode(&mut decoder, chunk, own).map(Verified::into_buffer)
                 };
                 let verified = match verified {
                     Ok(verified) => verified,
@@ -207,6 +213,15 @@ impl Transfer<'_> {
         };
         if is_demand { work() } else { blocking(work).await.unwrap_or_default() }
     }
+}
+
+/// Whether chunks can stay in the buffer of their response, which has `length` bytes: they need no decoding, and fill it.
+fn can_share(claims: &[Claim], length: u64) -> bool {
+    let chunks = || claims.iter().map(Claim::chunk);
+    let are_large = length <= MAX_SHARED && chunks().all(|chunk| chunk.plain_len() >= uncached::MIN_SIZE as u64);
+    (claims.len() == 1 || are_large)
+        && chunks().all(|chunk| is_verbatim(chunk) && chunk.digest.is_some())
+        && chunks().map(Chunk::plain_len).sum::<u64>() == length
 }
 
 /// Runs `work` on a blocking thread; `None` if the runtime shuts down.

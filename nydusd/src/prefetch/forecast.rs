@@ -40,6 +40,10 @@ impl Forecast {
         *self.state() = State { requests, ..State::default() };
     }
 
+    pub(super) fn expects(&self, chunk: &Chunk) -> bool {
+        profile::key(chunk).is_some_and(|name| self.state().requests.contains_key(&name))
+    }
+
     /// Records a miss, and returns whether it was expected.
     pub(crate) fn missed(&self, chunks: &[Chunk]) -> bool {
         let mut state = self.state();

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use nydus_rafs::Chunk;
 
 use super::forecast::Forecast;
+use super::large_files::{self, LargeFileReaders, MIN_REST};
 use super::window::{MAX_CHUNKS, Windows};
 use crate::cache::{BLOCK, CachedBlob};
 use crate::fetch::{FetchPriority, Fetcher, Waiting};
@@ -23,6 +24,8 @@ const BEYOND_FILE: u64 = 128 << 10;
 pub(crate) struct ReadAhead {
     blob: Arc<Fetcher>,
     windows: Mutex<Windows>,
+    /// `None` if sequential readers get no window.
+    large_files: Option<LargeFileReaders>,
 }
 
 /// A miss that is being served. It throttles prefetch until it is dropped.
@@ -42,23 +45,44 @@ struct Plan {
 
 impl ReadAhead {
     pub(super) fn new(blob: Arc<Fetcher>, window_chunks: u32, amplify: u64) -> Self {
-        Self { blob, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
+        let large_files = (window_chunks > 0).then(LargeFileReaders::default);
+        Self { blob, large_files, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
     }
 
     fn windows(&self) -> MutexGuard<'_, Windows> {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `None` for a read that neither waits nor has reached a mark.
+    /// Returns `None` for a read that neither waits nor has reached a mark, and for the reader of a large file.
     pub(super) fn on_miss(&self, forecast: &Forecast, read: Range<usize>, waits: bool) -> Option<Miss<'_>> {
         let cached = self.blob.try_cached()?;
         let marks = read.clone().filter(|&at| cached.layout.slot(at).unmark()).count();
         if !waits && marks == 0 {
             return None;
         }
-        let sequential = cached.span_len([self.windows().origin(&read), read.start]);
+        let origin = self.windows().origin(&read);
+        let sequential = cached.span_len([origin, read.start]);
         let is_long = sequential >= LONG_READ;
         let is_expected = forecast.missed(cached.chunks(read.clone()));
+        if let Some(readers) = self.large_files.as_ref().filter(|_| !self.blob.fetches_whole()) {
+            if readers.follow(&self.blob, cached, &read, waits) {
+                return None;
+            }
+            let last = read.end - 1;
+            if rest_of_file(cached, last, MIN_REST) >= MIN_REST {
+                let first = origin.min(readers.origin(&read));
+                let streams = if is_expected {
+                    large_files::is_expected(forecast, cached, last)
+                } else {
+                    cached.span_len([first, read.start]) >= LONG_READ
+                };
+                if streams {
+                    readers.add(&self.blob, first, last);
+                    readers.follow(&self.blob, cached, &read, waits);
+                    return None;
+                }
+            }
+        }
         let mut priority = if forecast.is_poor() { FetchPriority::Unexpected } else { FetchPriority::ReadAhead };
         let mut reach = if is_long { u64::MAX } else { sequential.max(SHORT_REACH).max(self.blob.context.max_request) };
         let follows_files = forecast.follows_files() && !is_long;
@@ -109,12 +133,17 @@ impl Miss<'_> {
     }
 }
 
-/// Estimates the stored bytes of a file after its chunk at `at`, up to about `max`. All chunks of a file but the last have the image's
-/// chunk size, which is a power of two.
+/// Guesses whether the next chunk belongs to the same file. All chunks of a file but the last have the image's chunk size, which is a
+/// power of two.
+pub(super) fn continues_file(chunk: &Chunk) -> bool {
+    chunk.plain_len().is_power_of_two() && chunk.plain_len() >= BLOCK
+}
+
+/// Estimates the stored bytes of a file after its chunk at `at`, up to about `max`.
 pub(crate) fn rest_of_file(cached: &CachedBlob, at: usize, max: u64) -> u64 {
     let chunks = &cached.layout.chunks()[at..];
     let distance = |chunk: &Chunk| chunk.stored.end.saturating_sub(chunks[0].stored.end);
-    let is_full = |chunk: &Chunk| chunk.plain_len().is_power_of_two() && chunk.plain_len() >= BLOCK;
-    let last = chunks.iter().take(MAX_CHUNKS).find(|chunk| !is_full(chunk) || distance(chunk) >= max);
+
+    let last = chunks.iter().take(MAX_CHUNKS).find(|chunk| !continues_file(chunk) || distance(chunk) >= max);
     last.map_or(max, distance)
 }

@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
+use nydus_registry::http::Bulk;
 use tokio::time::Instant;
 
 use super::bulk::{Failures, RateLimiter};
 use super::forecast::Forecast;
+use super::large_files;
 use super::profile::{self, ChunkKey};
 use super::recorder::{MAX_BYTES, MAX_DURATION};
 use crate::cache::ranges;
@@ -40,7 +42,9 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         queue.next(forecast).await.map(|next| (next, queue))
     });
     let work = admitted.for_each_concurrent(MAX_REQUESTS, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
-        let outcome = blob.prefetch_group(chunks.collect(), Some(permit)).await;
+        let is_bulk = blob.try_cached().is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
+        let fetch = blob.prefetch_group(chunks.collect(), Some(permit));
+        let outcome = if is_bulk { Bulk::fixed().of(fetch).await } else { fetch.await };
         failures.note(&blob, outcome).await;
     });
     if tokio::time::timeout(MAX_DURATION, work).await.is_err() {

@@ -167,3 +167,18 @@ fn short_chunk_ends_file() {
     assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.view().span_len([1]) + blob.view().span_len([2]), 0, 0]);
     assert_eq!(rest(0, 1), blob.view().span_len([1]));
 }
+
+#[test]
+fn large_file_is_fetched_once_and_no_further() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), Options::default(), Fake::default());
+    let mut sizes = [1 << 20; 70];
+    sizes[60] = 1000;
+    let sample = Sample::new(3, &sizes);
+    let blob = fixture.open(&sample);
+    sample.chunks[..60].iter().for_each(|chunk| sample.check(&blob, chunk.plain.clone()));
+    wait::until("the end of the file", || blob.is_ready(sample.chunks[60].plain.clone())).unwrap();
+    let requests = fixture.fake.requests.lock().unwrap();
+    let fetched: u64 = requests.iter().map(|request| request.stored.end - request.stored.start).sum();
+    assert_eq!(fetched, sample.chunks[60].stored.end);
+}
