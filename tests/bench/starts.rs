@@ -121,6 +121,15 @@ async fn learn(fixture: &Fixture, workload: &Workload, dir: &Path) -> Result<Lea
     Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 
+/// Returns where a mirror serves the cluster's profile of the image.
+fn profile_path(fixture: &Fixture) -> Result<String> {
+    let image = format!("docker://{}", fixture.throttled_name(Variant::Nydus));
+    let manifest = run_command(Command::new("skopeo").args(["inspect", "--raw", "--tls-verify=false", &image]))?;
+    let manifest: serde_json::Value = serde_json::from_str(&manifest)?;
+    let blob = manifest["layers"][0]["digest"].as_str().context("the image has no layer")?;
+    Ok(format!("/v2/image/profiles/{blob}?ns={}", fixture.throttle.host))
+}
+
 fn api(node: &mut Node) -> Result<Client> {
     let socket = node.dir.join("snap/socket/shared/api.sock");
     node.snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
@@ -151,7 +160,10 @@ impl Trial<'_> {
                 let first =
                     neighbor.insert(Node::start(&dir.join("1"), &Setup { member: Some(member), ..setup.clone() })?);
                 self.start(&fixture.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
-                first.mirror.until("the profile", || dir.join("1/p2p/documents").exists())?;
+                let path = profile_path(fixture)?;
+                let has_profile =
+                    || first.mirror.get(&path, &[]).map(|answer| answer.status == 200 && !answer.body.is_empty());
+                first.mirror.until("the profile", has_profile)?;
             }
             Stack::Direct | Stack::Mirror => {}
         }
