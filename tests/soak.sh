@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Runs the tests that take hours: the fault matrix on release binaries, a million entries and 8 GiB, twenty seeds of each simulation, fuzzing,
-# and the fault campaign, without and with a cache quota.
+# Runs the tests that take hours: the fault matrix on release binaries, a million entries and 8 GiB, a model of 20 GB,
+# twenty seeds of each simulation, fuzzing, and the fault campaign, without and with a cache quota.
 #
 # SOAK_LOGS (default: a new directory below /tmp) receives all logs and summary.txt. SOAK_FUZZ_SECONDS (600 per parser) and
 # SOAK_CAMPAIGN_SECONDS (3600) set the durations, and SOAK_SEED the campaign's seed. SOAK_ONLY selects steps from
-# "fault_matrix large simulator_10 simulator_100 fuzz campaign quota". A failed step does not stop the others.
+# "fault_matrix large large_model simulator_10 simulator_100 fuzz campaign quota". A failed step does not stop the others.
+# MODEL_MB (20000) and FILE_MB (5000) size large_model, which needs 33 GB in /tmp.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 logs=${SOAK_LOGS:-$(mktemp -d /tmp/shoal-soak-XXXXXX)}
 fuzz=${SOAK_FUZZ_SECONDS:-600}
 campaign=${SOAK_CAMPAIGN_SECONDS:-3600}
 seed=${SOAK_SEED:-$(date +%s)}
-only=${SOAK_ONLY:-fault_matrix large simulator_10 simulator_100 fuzz campaign quota}
+only=${SOAK_ONLY:-fault_matrix large large_model simulator_10 simulator_100 fuzz campaign quota}
 mkdir -p "$logs"
 summary=$logs/summary.txt
 bin=${CARGO_TARGET_DIR:-target}/release
@@ -36,6 +37,7 @@ step() {
 cargo build --release --workspace --bins --locked
 step fault_matrix 1800 cargo test --release --locked -p nydus-tests --test system -- --include-ignored --nocapture fault_matrix:: outages::
 step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored edge_images::large
+step large_model 3600 env ONLY=large_model sh -c 'tests/setup.sh clients && exec "$0"' "$bin/shoal-bench"
 for nodes in 10 100; do
   step "simulator_$nodes" 3600 "$bin/shoal-swarm" --nodes $nodes --seeds 20 --scenario ''
 done
@@ -45,6 +47,7 @@ step quota $((campaign + 1800)) "$bin/shoal-campaign" --quota --seconds "$campai
 
 {
   echo
+  [ ! -e "$logs/large_model.log" ] || grep '^|' "$logs/large_model.log" || true
   [ ! -e "$logs/fuzz.log" ] || grep '^fuzz:' "$logs/fuzz.log" || true
   [ ! -e "$logs/campaign.log" ] || cat "$logs/campaign.log"
   [ ! -e "$logs/quota.log" ] || cat "$logs/quota.log"

@@ -15,7 +15,7 @@ mod row;
 pub(crate) mod uneven;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,6 +32,7 @@ use self::round::Round;
 use self::row::{Kind, Row};
 use crate::fixture::{Fixture, Workload};
 use crate::series::Series;
+use crate::variables::{env_dir, env_number};
 
 pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<()> {
     if !met(NETNS) {
@@ -90,15 +91,6 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
         }
     }
     Ok(())
-}
-
-fn env_dir(variable: &str) -> Result<Option<PathBuf>> {
-    std::env::var_os(variable).map(std::path::absolute).transpose().with_context(|| format!("reading `{variable}`"))
-}
-
-fn env_number(variable: &str, default: usize) -> Result<usize> {
-    let number = std::env::var(variable).map_or(Some(default), |text| text.parse().ok());
-    number.filter(|number| (1..=4096).contains(number)).with_context(|| format!("`{variable}` must be 1 to 4096"))
 }
 
 fn second_zone(nodes: usize) -> Vec<usize> {

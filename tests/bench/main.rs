@@ -1,21 +1,23 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`bulk`] data, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! [`bulk`] data, also from a [`cloud`], [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,six,preheat,plain,bulk,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//!   `large_model` ([`models::large`]) runs only if it is named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
 //! * `CHART`: the SVG file that `six` draws, such as `docs/starts.svg`.
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
-//! Nothing here asserts a time; the output is the source of docs/reference/performance.md.
+//! Only `large_model` asserts a rate; the output is the source of docs/reference/performance.md.
 #![expect(clippy::print_stdout, reason = "prints results")]
 
 mod bulk;
+mod cloud;
 mod cold;
 mod conversion;
 mod cpu_steal;
@@ -35,6 +37,8 @@ mod six_starts;
 mod sources;
 mod starts;
 mod swarm;
+mod template;
+mod variables;
 mod warm;
 
 use std::process::ExitCode;
@@ -75,12 +79,13 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 18] = [
+    const PARTS: [&str; 19] = [
         "starts",
         "six",
         "preheat",
         "plain",
         "bulk",
+        "cloud",
         "cold",
         "warm",
         "conversion",
@@ -95,14 +100,21 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         "idle",
         "limits",
     ];
+    const SOAK: &str = "large_model";
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
-    if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
-        bail!("`ONLY` names `{unknown}`; there are {}", PARTS.join(", "));
+    if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part) && **part != SOAK) {
+        bail!("`ONLY` names `{unknown}`; there are {} and {SOAK}", PARTS.join(", "));
     }
     // These do not need the image, which takes a minute to build.
     if parts.contains(&"bulk") {
         bulk::run(fixture::rounds()?)?;
+    }
+    if parts.contains(&"cloud") {
+        cloud::run(fixture::rounds()?, &interrupted)?;
+    }
+    if parts.contains(&SOAK) {
+        models::large::run()?;
     }
     if parts.contains(&"swarm") {
         swarm::run(fixture::rounds()?).await?;

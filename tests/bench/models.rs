@@ -2,13 +2,16 @@
 //!
 //! `MODEL_MB` is its size, 4000 by default. Each round has a new later node with default settings; the first node has read the model.
 
+pub(crate) mod large;
+mod tenths;
+
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::hub::Hub;
@@ -23,6 +26,7 @@ use serde_json::Value;
 
 use crate::bulk::{MAP, resident};
 use crate::series::Series;
+use crate::variables::env_amount;
 
 const FILES: u64 = 2;
 const CONTAINERS: usize = 10;
@@ -37,6 +41,7 @@ struct Lab {
     net: VirtualNet,
     scratch: Scratch,
     size: u64,
+    files: Vec<(String, Content)>,
     /// By its digest.
     image: String,
 }
@@ -56,18 +61,11 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     if !met(NETNS) {
         return Ok(());
     }
-    let megabytes: u64 =
-        std::env::var("MODEL_MB").map_or(Ok(4000), |text| text.parse()).context("`MODEL_MB` is not a number")?;
-    let net = VirtualNet::new(2)?;
-    let hub = net.inside(0, || Ok(Hub::start(net.address(0).into())?))?;
-    let mut lab = Lab { hub, net, scratch: Scratch::new("models")?, size: megabytes * 1_000_000, image: String::new() };
-    lab.hub.push(
-        "org/model",
-        &Vec::from_iter((0..FILES).map(|at| (format!("{at}.safetensors"), Content::noise(at, lab.size / FILES)))),
-    );
+    let megabytes = env_amount("MODEL_MB", 4000)?;
+    let mut lab = Lab::new(megabytes * 1_000_000, FILES)?;
     (0..2).try_for_each(|node| lab.net.shape(node, "1gbit"))?;
     let dir = lab.scratch.dir("first")?;
-    let _first = lab.mirror(0, &dir)?;
+    let _first = lab.mirror(0, &dir, Config::default_ports())?;
     let begin = Instant::now();
     lab.image = run_command(nydusctl(&dir, &["image", "hf://org/model"])?.arg("--mirror-dir=p2p"))?.trim().to_owned();
     let (proof, mut rows) = (begin.elapsed().as_secs_f64(), Rows::default());
@@ -115,9 +113,19 @@ fn nydusctl(dir: &Path, words: &[&str]) -> Result<Command> {
 }
 
 impl Lab {
-    fn mirror(&self, node: usize, dir: &Path) -> Result<Mirror> {
+    /// Makes the network of two nodes, and a hub on the first with a model of `size` bytes in `count` files.
+    fn new(size: u64, count: u64) -> Result<Self> {
+        let net = VirtualNet::new(2)?;
+        let hub = net.inside(0, || Ok(Hub::start(net.address(0).into())?))?;
+        let files =
+            Vec::from_iter((0..count).map(|at| (format!("{at}.safetensors"), Content::noise(at, size / count))));
+        hub.push("org/model", &files);
+        Ok(Self { hub, net, scratch: Scratch::new("models")?, size, files, image: String::new() })
+    }
+
+    fn mirror(&self, node: usize, dir: &Path, config: Config) -> Result<Mirror> {
         let seeds = Vec::from_iter((node > 0).then(|| self.net.address(0).to_string()));
-        let config = Config::default_ports()
+        let config = config
             .source("hub", "huggingface", &self.hub.server.url())
             .set("data_dir", dir.join("p2p"))
             .swarm(SECRET, &seeds, "");
@@ -129,7 +137,7 @@ impl Lab {
     /// Runs `work` in the network of a new node.
     fn later(&self, work: impl FnOnce(&Path) -> Result<()> + Send) -> Result<()> {
         let scratch = Scratch::new("later")?;
-        let mut mirror = self.mirror(1, scratch.path())?;
+        let mut mirror = self.mirror(1, scratch.path(), Config::default_ports())?;
         nix::unistd::sync();
         self.net.inside(1, || work(scratch.path()))?;
         mirror.stop()?;

@@ -16,9 +16,10 @@ use nydus_tests::process::programs;
 
 use self::row::Row;
 use self::trial::{Options, Outcome, Trial};
+use super::means;
 use super::round::Round;
-use super::{env_dir, env_number, means};
 use crate::series::Series;
+use crate::variables::{env_dir, env_number};
 
 pub(crate) fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     if !met(NETNS) {

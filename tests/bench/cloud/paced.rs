@@ -1,0 +1,200 @@
+//! An HTTP/1.1 server of blobs that answers late and paces each connection. It copies no byte of a body.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::sendfile::sendfile;
+use nix::sys::socket::{Backlog, listen};
+
+/// The header in which a proxy names its client's connection.
+pub(super) const CONNECTION_HEADER: &str = "x-connection";
+/// The link time of one write.
+const SLICE: Duration = Duration::from_millis(5);
+/// How much a response may catch up after its thread has waited for a core.
+const SLACK: Duration = Duration::from_millis(50);
+
+/// It stops accepting when dropped.
+pub(super) struct PacedServer {
+    pub(super) address: SocketAddr,
+    shared: Arc<Shared>,
+}
+
+/// What a server has seen since its last reset.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Counts {
+    pub(super) requests: u64,
+    pub(super) peak_open: u64,
+    /// Those that have carried a body.
+    pub(super) connections: usize,
+    pub(super) bytes: u64,
+}
+
+struct Shared {
+    blobs: PathBuf,
+    first_byte: Duration,
+    bytes_per_second: f64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    counts: Counts,
+    open: u64,
+    is_unpaced: bool,
+    /// By connection.
+    busy_until: HashMap<usize, Instant>,
+}
+
+struct Request {
+    is_head: bool,
+    blob: Option<String>,
+    range: Option<Range<u64>>,
+    connection: usize,
+}
+
+impl PacedServer {
+    pub(super) fn start(blobs: PathBuf, first_byte: Duration, bytes_per_second: f64) -> Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        listen(&listener, Backlog::MAXCONN)?;
+        let address = listener.local_addr()?;
+        let shared = Arc::new(Shared { blobs, first_byte, bytes_per_second, state: Mutex::default() });
+        let weak = Arc::downgrade(&shared);
+        thread::spawn(move || {
+            for (connection, stream) in listener.incoming().flatten().enumerate() {
+                let Some(shared) = weak.upgrade() else { break };
+                // An error means that the client has left.
+                thread::spawn(move || shared.serve(&stream, connection));
+            }
+        });
+        Ok(Self { address, shared })
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        let state = self.shared.state();
+        Counts { connections: state.busy_until.len(), ..state.counts }
+    }
+
+    /// Runs a preparation without the delay and the limit.
+    pub(super) fn unpaced<T>(&self, prepare: impl FnOnce() -> T) -> T {
+        self.shared.state().is_unpaced = true;
+        let prepared = prepare();
+        self.shared.state().is_unpaced = false;
+        prepared
+    }
+
+    pub(super) fn reset(&self) {
+        let mut state = self.shared.state();
+        state.counts = Counts::default();
+        state.busy_until.clear();
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pause(&self, time: Duration) {
+        if !self.state().is_unpaced {
+            thread::sleep(time);
+        }
+    }
+
+    fn serve(&self, stream: &TcpStream, connection: usize) -> Result<()> {
+        stream.set_nodelay(true)?;
+        let mut reader = BufReader::new(stream);
+        loop {
+            let request = Request::read(&mut reader, connection)?;
+            self.state().count_request();
+            self.pause(self.first_byte);
+            let answered = self.answer(stream, &request);
+            self.state().open -= 1;
+            answered?;
+        }
+    }
+
+    fn answer(&self, mut stream: &TcpStream, request: &Request) -> Result<()> {
+        let mut head = |status: &str, length: u64| {
+            stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n").as_bytes())
+        };
+        let Some(file) = request.blob.as_ref().and_then(|id| File::open(self.blobs.join(id)).ok()) else {
+            return Ok(head("404 Not Found", 0)?);
+        };
+        let size = file.metadata()?.len();
+        let range = request.range.as_ref().map_or(0..size, |range| range.start.min(size)..range.end.min(size));
+        let status = match request.range {
+            None => "200 OK\r\nAccept-Ranges: bytes".to_owned(),
+            Some(_) if range.is_empty() => format!("416 Range Not Satisfiable\r\nContent-Range: bytes */{size}"),
+            Some(_) => format!("206 Partial Content\r\nContent-Range: bytes {}-{}/{size}", range.start, range.end - 1),
+        };
+        head(&status, range.end.saturating_sub(range.start))?;
+        if request.is_head { Ok(()) } else { self.send(stream, &file, range, request.connection) }
+    }
+
+    fn send(&self, stream: &TcpStream, file: &File, range: Range<u64>, connection: usize) -> Result<()> {
+        let begin = Instant::now();
+        let slice = (self.bytes_per_second * SLICE.as_secs_f64()) as u64;
+        for start in range.clone().step_by(slice as usize) {
+            let length = slice.min(range.end - start);
+            let due = self.reserve(connection, begin.max(Instant::now() - SLACK), length);
+            self.pause(due.saturating_duration_since(Instant::now()));
+            let mut offset = i64::try_from(start)?;
+            let mut left = length as usize;
+            while left > 0 {
+                let sent = sendfile(stream, file, Some(&mut offset), left)?;
+                ensure!(sent > 0, "the blob has shrunk");
+                left -= sent;
+            }
+        }
+        Ok(())
+    }
+
+    /// Books the connection for `length` bytes, and returns when they have passed.
+    fn reserve(&self, connection: usize, earliest: Instant, length: u64) -> Instant {
+        let mut state = self.state();
+        state.counts.bytes += length;
+        let until = state.busy_until.entry(connection).or_insert(earliest);
+        *until = earliest.max(*until) + Duration::from_secs_f64(length as f64 / self.bytes_per_second);
+        *until
+    }
+}
+
+impl State {
+    fn count_request(&mut self) {
+        self.open += 1;
+        self.counts.requests += 1;
+        self.counts.peak_open = self.counts.peak_open.max(self.open);
+    }
+}
+
+impl Request {
+    fn read(reader: &mut impl BufRead, connection: usize) -> Result<Self> {
+        let mut lines = reader.lines();
+        let first = lines.next().context("the connection has ended")??;
+        let blob =
+            first.split_once("/blobs/sha256:").map(|(_, id)| id.chars().take_while(char::is_ascii_hexdigit).collect());
+        let mut request = Self { is_head: first.starts_with("HEAD "), blob, range: None, connection };
+        for line in lines {
+            match line?.to_ascii_lowercase().split_once(": ") {
+                Some(("range", value)) => request.range = parse_range(value),
+                Some((CONNECTION_HEADER, value)) => request.connection = value.parse()?,
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Ok(request)
+    }
+}
+
+fn parse_range(value: &str) -> Option<Range<u64>> {
+    let (first, last) = value.strip_prefix("bytes=")?.split_once('-')?;
+    Some(first.parse().ok()?..last.parse().unwrap_or(u64::MAX).saturating_add(1))
+}
