@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use nydus_host::sync::lock;
@@ -20,7 +19,8 @@ const MAX_CAPACITY: usize = 128;
 pub(super) struct RecentPieces {
     /// The newest is last.
     pieces: Mutex<VecDeque<(Sum, Bytes, Stamp)>>,
-    read_ahead: AtomicUsize,
+    /// The most pieces that a caller needs, and when it has last said so.
+    needed: Mutex<(usize, Stamp)>,
 }
 
 impl RecentPieces {
@@ -29,7 +29,7 @@ impl RecentPieces {
     }
 
     pub(super) fn put(&self, sum: Sum, bytes: Bytes, now: Stamp) {
-        let capacity = self.read_ahead.load(Ordering::Relaxed).clamp(MIN_CAPACITY, MAX_CAPACITY);
+        let capacity = lock(&self.needed).0.clamp(MIN_CAPACITY, MAX_CAPACITY);
         let mut pieces = lock(&self.pieces);
         while pieces.len() >= capacity {
             pieces.pop_front();
@@ -37,16 +37,35 @@ impl RecentPieces {
         pieces.push_back((sum, bytes, now));
     }
 
-    /// Keeps so many pieces, until all have expired.
-    pub(super) fn widen(&self, pieces: usize) {
-        self.read_ahead.fetch_max(pieces, Ordering::Relaxed);
+    /// Keeps so many pieces, for as long as one that is put now.
+    pub(super) fn widen(&self, pieces: usize, now: Stamp) {
+        let mut needed = lock(&self.needed);
+        *needed = (*needed).max((pieces.min(MAX_CAPACITY), now));
     }
 
     pub(super) fn drop_older(&self, time: Stamp) {
-        let mut pieces = lock(&self.pieces);
-        pieces.retain(|(.., added)| *added >= time);
-        if pieces.is_empty() {
-            self.read_ahead.store(0, Ordering::Relaxed);
+        lock(&self.pieces).retain(|(.., added)| *added >= time);
+        let mut needed = lock(&self.needed);
+        if needed.1 < time {
+            needed.0 = 0;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_returns_while_pieces_keep_coming() {
+        let recent = RecentPieces::default();
+        let fill = |now| {
+            (0..=u8::MAX).for_each(|byte| recent.put([byte; 32], Bytes::new(), now));
+            lock(&recent.pieces).len()
+        };
+        recent.widen(1000, 1);
+        assert_eq!(fill(2), MAX_CAPACITY);
+        recent.drop_older(2);
+        assert_eq!(fill(3), MIN_CAPACITY);
     }
 }

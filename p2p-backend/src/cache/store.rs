@@ -370,7 +370,7 @@ impl Store {
 
     /// Keeps new pieces in memory for callers that are so many behind.
     pub(crate) fn keep_recent(&self, pieces: u64) {
-        self.dir.recent.widen(pieces as usize);
+        self.dir.recent.widen(pieces as usize, self.dir.now());
     }
 
     /// Whether this many bytes can be cached at once.

@@ -160,7 +160,8 @@ impl ReadAhead {
         }
         let room = self.max_distance * window.share() / window.size();
         let distance = if yields { usual } else { room.min(window.share() / PIECE).max(usual) };
-        if distance > DISTANCE {
+        // A caller that does not wait is slower than the disk.
+        if distance > DISTANCE && has_waited {
             self.driver.store.keep_recent(window.size() / PIECE);
         }
         // Pieces that a wider window has wanted still need its rules.

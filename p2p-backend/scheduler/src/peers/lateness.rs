@@ -17,6 +17,8 @@ const FIRST_BULK_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(160);
 /// A peer that was not late for this long after its backoff starts anew.
 const MEMORY: Duration = Duration::from_secs(300);
+/// The same in a bulk transfer, which finds a slow peer out at once, and lasts long enough for several pauses of a healthy one.
+const BULK_MEMORY: Duration = Duration::from_secs(10);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
 const DECAY: u32 = 4;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -101,7 +103,8 @@ impl Lateness {
 
     pub(crate) fn pass_over(&mut self, peer: Peer, is_bulk: bool, now: Time) {
         let first = if is_bulk { FIRST_BULK_BACKOFF } else { FIRST_BACKOFF };
-        let length = self.backoffs.get(&peer).map_or(first, |last| (last.length * 2).clamp(first, MAX_BACKOFF));
+        let last = self.backoffs.get(&peer).filter(|last| !is_bulk || now.since(last.until) < BULK_MEMORY);
+        let length = last.map_or(first, |last| (last.length * 2).clamp(first, MAX_BACKOFF));
         self.backoffs.insert(peer, Backoff { until: now + length, length, is_recalled: false });
         self.debts.remove(&peer);
     }
@@ -145,7 +148,8 @@ mod tests {
         let mut lateness = Lateness::default();
         let peer = Peer([1; 32]);
         let mut now = Time(0);
-        for (is_bulk, seconds) in [(true, 2), (true, 4), (false, 10), (true, 20)] {
+        for (is_bulk, healthy, seconds) in [(true, 0, 2), (true, 1, 4), (false, 30, 10), (true, 0, 20), (true, 30, 2)] {
+            now = now + Duration::from_secs(healthy);
             lateness.pass_over(peer, is_bulk, now);
             now = now + Duration::from_secs(seconds);
             assert!(
