@@ -25,7 +25,7 @@ pub(super) struct Tenths {
 
 struct Tenth {
     megabytes_per_second: f64,
-    /// The peak of each daemon.
+    /// The median of each daemon. A peak only says whether a wider window was tried in this tenth.
     mebibytes: Vec<f64>,
 }
 
@@ -98,11 +98,14 @@ impl Tenth {
         let last = samples.partition_point(|sample| sample.received < to);
         let bytes = samples[last].received - samples[first].received;
         let time = samples[last].time - samples[first].time;
-        let peak =
-            |daemon: usize| samples[first..=last].iter().map(|sample| sample.mebibytes[daemon]).fold(0.0, f64::max);
+        let median = |daemon: usize| {
+            let mut all = Vec::from_iter(samples[first..=last].iter().map(|sample| sample.mebibytes[daemon]));
+            all.sort_by(f64::total_cmp);
+            all[all.len() / 2]
+        };
         Self {
             megabytes_per_second: bytes as f64 / 1e6 / time.as_secs_f64(),
-            mebibytes: (0..samples[first].mebibytes.len()).map(peak).collect(),
+            mebibytes: (0..samples[first].mebibytes.len()).map(median).collect(),
         }
     }
 }
