@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use nix::unistd::{SysconfVar, sysconf};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2};
 
 use crate::buffer::{ALIGNMENT, Buffer};
@@ -114,7 +115,7 @@ pub fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     }
     match preadv2(file, &mut [IoSliceMut::new(buffer)], offset, DONTCACHE) {
         Ok(read) => file.read_exact_at(&mut buffer[read..], offset + read as u64),
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) if read_cached(file, buffer, offset) => Ok(()),
+        // Not `read_cached` first, which from Linux 6.12 on would bring the file into the page cache.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
             read_direct(file, buffer, offset).or_else(|_| file.read_exact_at(buffer, offset))
         }
@@ -128,10 +129,11 @@ pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
     preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
 }
 
-/// The partial blocks at both ends go through the page cache.
+/// The partial pages at both ends go through the page cache. A page that was also written directly could stay there with its old bytes.
 fn write_direct(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    let head = ((offset.next_multiple_of(ALIGNMENT as u64) - offset) as usize).min(bytes.len());
-    let tail = head + (bytes.len() - head) / ALIGNMENT * ALIGNMENT;
+    let page = sysconf(SysconfVar::PAGE_SIZE)?.map_or(ALIGNMENT, |size| ALIGNMENT.max(size as usize));
+    let head = ((offset.next_multiple_of(page as u64) - offset) as usize).min(bytes.len());
+    let tail = head + (bytes.len() - head) / page * page;
     let direct = open_direct(file, true)?;
     let blocks = &bytes[head..tail];
     if is_aligned(blocks, offset + head as u64) {
