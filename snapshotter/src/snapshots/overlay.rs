@@ -5,11 +5,11 @@ use std::{fs, io};
 
 use crate::snapshots::mounts::Overlay;
 
-/// Detects the options from the kernel and the current user namespace.
+/// Detects the options for the current user namespace.
 pub fn probe() -> Overlay {
     Overlay {
-        // The parameter exists on every kernel that supports the index; its default does not matter.
-        index_off: Path::new("/sys/module/overlay/parameters/index").exists(),
+        // Known since Linux 4.13. The module cannot be asked: at boot it is loaded after this program has started.
+        index_off: true,
         userxattr: in_user_namespace(),
     }
 }
