@@ -211,6 +211,9 @@ impl PlainImages {
         image: &Reference,
         parent: Option<&Record>,
     ) -> Result<Staged, NotLazy> {
+        if pulled.is_shoal {
+            return Err(NotLazy::OwnImage);
+        }
         if lock(&self.unreachable).get(image.registry()).is_some_and(|(_, times)| *times > 1) {
             return Err(NotLazy::Unreachable);
         }

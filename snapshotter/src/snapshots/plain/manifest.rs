@@ -18,6 +18,9 @@ use crate::repositories::chain;
 const GZIP: [&str; 2] =
     ["application/vnd.oci.image.layer.v1.tar+gzip", "application/vnd.docker.image.rootfs.diff.tar.gzip"];
 
+/// The environment of Shoal's own image, in every release.
+const OWN_PATH: &str = "PATH=/opt/shoal/bin";
+
 fn is_plain(layer: &Descriptor) -> bool {
     GZIP.contains(&layer.media_type.as_str())
         && layer.urls.is_empty()
@@ -34,6 +37,8 @@ pub(super) struct Pulled {
     pub(super) plain: usize,
     /// The layer that is being prepared.
     pub(super) position: usize,
+    /// It has the mirror, which must not wait for itself to read its own program.
+    pub(super) is_shoal: bool,
 }
 
 impl Pulled {
@@ -43,7 +48,10 @@ impl Pulled {
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
         let manifest: Manifest = document(store, &digest)?;
         let config = manifest.config.as_ref().context("its manifest names no configuration")?;
-        let diff_ids = document::<Configuration>(store, &config.digest)?.rootfs.diff_ids;
+        let config: serde_json::Value = document(store, &config.digest)?;
+        let is_shoal = config["config"]["Env"].as_array().is_some_and(|all| all.iter().any(|one| one == OWN_PATH));
+        let diff_ids =
+            serde_json::from_value::<Configuration>(config).context("reading its configuration")?.rootfs.diff_ids;
         ensure!(diff_ids.len() == manifest.layers.len(), "its manifest and its configuration differ in their layers");
         let mut pulled = Self::of_manifest(&digest, &manifest)?;
         for (layer, diff_id) in pulled.layers.iter_mut().zip(&diff_ids) {
@@ -56,7 +64,7 @@ impl Pulled {
             manifest.layers[position].digest == *label(labels::LAYER_DIGEST)?,
             "the layer is not that of its manifest"
         );
-        Ok(Self { position, ..pulled })
+        Ok(Self { position, is_shoal, ..pulled })
     }
 
     /// Returns the image at its lowest layer, without diff IDs.
@@ -67,7 +75,7 @@ impl Pulled {
         };
         let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;
         let plain = manifest.layers.iter().take_while(|layer| is_plain(layer)).count();
-        Ok(Self { digest: digest.to_owned(), layers, plain, position: 0 })
+        Ok(Self { digest: digest.to_owned(), layers, plain, position: 0, is_shoal: false })
     }
 
     /// Returns the bytes that containerd would download of the lowest `count` layers.

@@ -35,6 +35,8 @@ pub enum NotLazy {
     Unrenewable,
     #[error("{0}")]
     Failed(String),
+    #[error("it is Shoal's own image, which must run without the mirror")]
+    OwnImage,
 }
 
 impl From<anyhow::Error> for NotLazy {

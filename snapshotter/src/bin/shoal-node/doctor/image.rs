@@ -150,7 +150,7 @@ async fn format(
     let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
     let text = reason.to_string();
     let (why, fix) = match reason {
-        NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
+        NotLazy::OwnImage | NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
             found.notes.insert(0, format!("{image} {verdict}: {reason}"));
             if matches!(reason, NotLazy::NoIndex(_)) {
                 found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
