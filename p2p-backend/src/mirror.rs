@@ -3,6 +3,7 @@
 //! This is the daemon's life cycle. Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors.
 
 mod control;
+mod fallback_dns;
 mod features;
 mod front;
 mod health;
@@ -156,6 +157,7 @@ impl Mirror {
     }
 
     async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
+        fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
         let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
         let dir = settings.data_dir.clone();

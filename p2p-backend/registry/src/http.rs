@@ -22,6 +22,7 @@ mod curves;
 mod environment;
 mod error;
 mod lanes;
+mod lookup;
 mod pools;
 mod precedence;
 mod public;
@@ -48,6 +49,7 @@ pub use certificates::{CertificateFile, Certificates};
 #[doc(hidden)]
 pub use contact::Contact;
 pub use error::HttpError;
+pub use lookup::add_fallback_resolver;
 pub use pools::Pools;
 #[doc(hidden)]
 pub use public::is_public_url;
@@ -358,8 +360,8 @@ impl Http {
         if let Some(is_local) = lock(&self.0.local_hosts).get(name) {
             return *is_local;
         }
-        let found = tokio::net::lookup_host((name, 0)).await;
-        let is_local = found.is_ok_and(|mut found| found.any(|address| resolver::is_this_machine(address.ip())));
+        let found = lookup::look_up(name, 0).await;
+        let is_local = found.is_ok_and(|found| found.iter().any(|address| resolver::is_this_machine(address.ip())));
         lock(&self.0.local_hosts).insert(name.to_owned(), is_local);
         is_local
     }

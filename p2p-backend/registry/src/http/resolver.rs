@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
+use super::lookup::look_up;
 use super::public::{NOT_PUBLIC, is_public};
 
 pub(super) const TO_LOOPBACK: &str =
@@ -87,7 +88,7 @@ impl Resolve for Resolver {
             (self.turn.fetch_add(1, Ordering::Relaxed), self.reach, self.is_public_only);
         let is_remote_only = self.is_remote_only;
         Box::pin(async move {
-            let all: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            let all: Vec<SocketAddr> = look_up(name.as_str(), 0).await?;
             if is_remote_only && all.iter().any(|found| is_this_machine(found.ip())) {
                 return Err(TO_LOOPBACK.into());
             }

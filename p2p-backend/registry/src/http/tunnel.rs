@@ -49,8 +49,8 @@ impl Http {
     }
 
     pub(super) async fn connect(&self, url: &Url) -> io::Result<TcpStream> {
-        let found = tokio::net::lookup_host((host(url), url.port_or_known_default().unwrap_or_default())).await?;
-        let allowed: Vec<_> = found.filter(|address| self.0.options.reach.covers(address.ip())).collect();
+        let found = super::lookup::look_up(host(url), url.port_or_known_default().unwrap_or_default()).await?;
+        let allowed: Vec<_> = found.into_iter().filter(|address| self.0.options.reach.covers(address.ip())).collect();
         let stream = TcpStream::connect(&*allowed).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
