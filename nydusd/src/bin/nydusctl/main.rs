@@ -18,16 +18,20 @@ mod trace;
 mod umount;
 mod upgrade;
 
+use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
+use nix::sched::{CloneFlags, setns};
 use nydus_host::text;
 use nydusd::api::Client;
 use nydusd::build;
+
+const NAMESPACE_VARIABLE: &str = "NYDUSCTL_MOUNT_NAMESPACE";
 
 /// Query and control nydusd and nydus-p2p
 #[derive(Debug, Parser)]
@@ -107,7 +111,15 @@ async fn main() -> ExitCode {
     }
 }
 
+/// In the chart's installer, the daemons and their files are the node's. This must precede any other thread.
+fn enter_namespace() -> anyhow::Result<()> {
+    let Some(path) = std::env::var_os(NAMESPACE_VARIABLE).filter(|path| !path.is_empty()) else { return Ok(()) };
+    let context = || format!("cannot enter {}, which {NAMESPACE_VARIABLE} names", path.display());
+    setns(File::open(&path).with_context(context)?, CloneFlags::CLONE_NEWNS).with_context(context)
+}
+
 async fn run(cli: Cli) -> anyhow::Result<()> {
+    enter_namespace()?;
     let client = cli.socket().map(Client::new);
     let client = || client.unwrap_or_else(|missing| missing.exit());
     match cli.command {

@@ -33,9 +33,9 @@ enum Command {
     Forget {
         /// The blob: sha256: and 64 hex digits
         digest: String,
-        /// Control socket of nydus-p2p, in its data_dir
-        #[arg(long, value_name = "PATH", default_value = "/var/lib/nydus-p2p/control.sock")]
-        socket: PathBuf,
+        /// Control socket of nydus-p2p [default: control.sock in the `data_dir` of its configuration]
+        #[arg(long, value_name = "PATH")]
+        socket: Option<PathBuf>,
     },
 }
 
@@ -45,7 +45,10 @@ pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> an
         Command::Status => "/swarm/status",
         Command::Peers => "/swarm/peers",
         Command::Blobs => "/swarm/blobs",
-        Command::Forget { digest, socket } => return forget(digest, socket).await,
+        Command::Forget { digest, socket: Some(socket) } => return forget(digest, socket).await,
+        Command::Forget { digest, socket: None } => {
+            return forget(digest, &crate::cache::places::mirror_dir(None)?.join("control.sock")).await;
+        }
     };
     let text = ask(&Client::tcp(address), Request::get(path).header("host", address)).await;
     let text = text.with_context(|| {

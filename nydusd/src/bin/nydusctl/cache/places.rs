@@ -15,6 +15,8 @@ const SYSTEM_SOCKET: &str = "/run/containerd-nydus/system.sock";
 const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
+/// For the pods of the chart that do not have the mirror's configuration.
+const MIRROR_DIR_VARIABLE: &str = "NYDUSCTL_MIRROR_DIR";
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Places")]
@@ -87,7 +89,8 @@ impl Places {
 
 /// Returns the `data_dir` in the mirror's configuration.
 pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
-    Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(|| MIRROR_DIR.into()))
+    let default = || std::env::var_os(MIRROR_DIR_VARIABLE).map_or(MIRROR_DIR.into(), PathBuf::from);
+    Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(default))
 }
 
 /// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the default path.
