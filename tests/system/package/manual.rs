@@ -27,8 +27,6 @@ async fn manual_commands_work() -> Result<()> {
     nodes[2].sh(start.block("Configure containerd", 0)?)?;
     on_all(nodes, start.block("Configure containerd", 1)?)?;
     first.sh(page.block("Kubernetes without the chart", 0)?)?;
-    first.sh("printf '[Service]\\nExecStart=/bin/true\\n' > /etc/systemd/system/k3s.service")?;
-    first.sh(page.block("k3s, RKE2 and MicroK8s", 0)?)?;
 
     first.sh(start.block("Convert an image", 0)?)?;
     conversion(first).await?;

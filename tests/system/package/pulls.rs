@@ -36,7 +36,7 @@ const INSTALLER: &str = r#"
 mkdir /etc/shoal
 echo '{"containerd": {"configure": true}, "mirrorDirectory": "/var/lib/shoal-mirror",
   "mirroredPulls": {"registry.example.com": "https://registry.example.com"}}' >/etc/shoal/node.json
-systemd-run --unit installer shoal-node pod installer --node n1 --state present"#;
+systemd-run --unit installer --setenv=PATH=/opt/shoal/bin shoal-node pod installer --node n1 --state present"#;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {

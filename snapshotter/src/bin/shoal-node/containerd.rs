@@ -1,5 +1,7 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
+pub(crate) mod drop_ins;
+
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
@@ -8,14 +10,18 @@ use anyhow::{Context, Result, bail, ensure};
 use nydus_snapshotter::config::Config;
 use toml_edit::Item;
 
-use crate::Node;
+use self::drop_ins::DropIns;
 use crate::client::Client;
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Reader};
-use crate::service::{self, Service};
+use crate::kubelet::Kubelet;
+use crate::service::{self, Distribution, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
+use crate::{Node, http};
 
 const CONFIG: &str = "/etc/containerd/config.toml";
+/// Below the data directory of k3s and RKE2.
+const RANCHER_CONFIG: &str = "agent/etc/containerd/config.toml";
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The start of a new file. Every containerd from 1.6 on reads this version.
 const EMPTY: &str = "version = 2\n";
@@ -54,13 +60,8 @@ impl Containerd {
         let printed = service::output(command(&service).arg("--version"))?;
         let version =
             service::version(&printed).with_context(|| format!("containerd's version is unreadable: {printed}"))?;
-        // k3s hides the arguments of its containerd.
-        let rancher =
-            ["k3s", "rke2"].into_iter().find(|name| service.unit.as_ref().is_some_and(|unit| unit.starts_with(name)));
-        let config = service.path_flag(&["config", "c"]).unwrap_or_else(|| match rancher {
-            Some(name) => format!("/var/lib/rancher/{name}/agent/etc/containerd/config.toml").into(),
-            None => CONFIG.into(),
-        });
+        let rancher = service.distribution().filter(|found| *found != Distribution::K0s);
+        let config = config_file(&service);
         let socket = socket.or(service.path_flag(&["address", "a"]));
         let socket = socket.or(rancher.map(|_| "/run/k3s/containerd/containerd.sock".into()));
         let mut found = Self { service, version, config, socket: socket.clone().unwrap_or(SOCKET.into()) };
@@ -97,13 +98,13 @@ impl Containerd {
     /// Says what the operator has to do with the lines, if the file cannot be changed here.
     pub(crate) fn manual_step(&self) -> Option<String> {
         let config = self.config.display();
-        if self.config.components().any(|part| part.as_os_str() == "rancher") {
-            let template = if self.version.0 > 1 { "config-v3.toml.tmpl" } else { "config.toml.tmpl" };
-            let template = self.config.with_file_name(template);
+        // A file that cannot be read is reported by the step that needs it.
+        if self.config.ends_with(RANCHER_CONFIG) && matches!(DropIns::of(self), Ok(None)) {
             return Some(format!(
-                "k3s and RKE2 regenerate {config}: make these changes in the template {} (if there is none, start with a copy \
-                 of the file), run `systemctl add-wants UNIT nydus-snapshotter.service` for their unit, and restart it",
-                template.display()
+                "k3s and RKE2 regenerate {config}, and this one takes no drop-in of Shoal: upgrade to a release that imports \
+                 config-v3.toml.d. Only if you already keep a complete template beside that file, make these changes there \
+                 instead, and restart {}",
+                self.service.unit.as_deref().unwrap_or("the distribution")
             ));
         }
         if self.config.starts_with("/var/snap/microk8s") {
@@ -117,17 +118,11 @@ impl Containerd {
     }
 
     /// Returns the main file and its imports, in the order in which containerd loads them.
-    pub(crate) fn files(&self, dump: &Dump) -> Result<Vec<PathBuf>> {
-        let imports = |file: &Document| {
-            let list = file.get(&["imports"]).and_then(Item::as_array);
-            list.map(|list| list.iter().filter_map(|path| path.as_str().map(PathBuf::from)).collect::<Vec<_>>())
-        };
-        let listed = imports(&dump.0).unwrap_or_default();
+    fn files(&self) -> Result<Vec<PathBuf>> {
         let (mut files, mut next) = (vec![self.config.clone()], 0);
         while let Some(path) = files.get(next).cloned() {
-            // From 2.2 on there are imports by default.
-            let default = (next == 0 && self.version >= (2, 2)).then(|| listed.clone());
-            for pattern in imports(&load(&path)?.1).or(default).unwrap_or_default() {
+            // Not those of the dump: from 2.2 on it shows a default that is never loaded.
+            for pattern in imports(&load(&path)?.1) {
                 // containerd 1.6 looks for a relative pattern in its working directory.
                 let is_pattern = pattern.to_string_lossy().contains('*');
                 let base = if is_pattern && self.version < (1, 7) {
@@ -153,20 +148,38 @@ impl Containerd {
         if dump.missing(&snapshotter.address, stage).is_empty() {
             return Ok(Vec::new());
         }
-        let paths = self.files(&dump)?;
-        let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| load(path)).collect::<Result<_>>()?;
         let plugin =
             Plugin { address: &snapshotter.address, root: &snapshotter.root, remap_ids: service::kernel()? >= (5, 19) };
-        settings::add(&mut files, self.version.0, plugin, stage)
-            .with_context(|| format!("editing {}", self.config.display()))?;
-        let edits = paths.iter().zip(texts).zip(files);
-        Ok(edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect())
+        self.edit(drop_ins::SNAPSHOTTER, |files| settings::add(files, self.version.0, plugin, stage))
+    }
+
+    /// Returns the changes that `edit` makes to the files, in the order in which they are loaded. Those of a distribution go to `drop_in`.
+    pub(crate) fn edit(&self, drop_in: &str, edit: impl FnOnce(&mut [Document]) -> Result<()>) -> Result<Vec<Change>> {
+        let paths = self.files()?;
+        let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| load(path)).collect::<Result<_>>()?;
+        edit(&mut files).with_context(|| format!("editing {}", self.config.display()))?;
+        let edits = paths.iter().zip(texts).zip(files).filter(|(_, file)| file.text() != EMPTY);
+        let changes: Vec<_> =
+            edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect();
+        match DropIns::of(self)? {
+            Some(drop_ins) => Ok(Vec::from_iter(drop_ins.collect(drop_in, &changes)?)),
+            None => Ok(changes),
+        }
     }
 
     /// Returns the changes that take containerd back to `stage`.
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
-        for path in journal.with_edited(Reader::Containerd, self.files(&self.dump()?)?) {
+        let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
+        if let Some(drop_ins) = DropIns::of(self)? {
+            changes.extend(drop_ins.removal(stage)?);
+            // The operator may have configured the snapshotter in another.
+            let has_snapshotter = |path: &Path| fs::read_to_string(path).is_ok_and(|text| text.contains(NYDUS));
+            paths.retain(|path| {
+                drop_ins.contains(path) && *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path)
+            });
+        }
+        for path in paths {
             let (Some(before), mut file) = load(&path)? else { continue };
             let after = match journal.history(Reader::Containerd, &path) {
                 Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
@@ -207,15 +220,22 @@ impl Containerd {
         Ok(all.find_map(|plugin| Some(plugin.error?.message)))
     }
 
-    /// Restarts containerd, and waits for it, and for CRI if that ran before.
+    /// Restarts containerd, and waits for it, for CRI if that ran before, and for a kubelet in the same unit.
     pub(crate) async fn restart(&self, had_cri: bool) -> Result<()> {
         let unit = self.service.own_unit("containerd").context("containerd has no systemd unit of its own")?;
         let client = self.client().impatient();
-        service::restart(unit, async || match self.has_cri().await? {
-            true => client.image_directory().await.map(drop),
-            false => Ok(()),
-        })
-        .await?;
+        let kubelet = if self.service.distribution().is_some() { Kubelet::find()? } else { None };
+        let health = if let Some(kubelet) = kubelet { kubelet.health().await? } else { None };
+        let is_ready = async || {
+            if self.has_cri().await? {
+                client.image_directory().await?;
+                if let Some(address) = &health {
+                    http::get_tcp(address, "/healthz").await.context("kubelet is not healthy")?;
+                }
+            }
+            Ok(())
+        };
+        service::restart(unit, is_ready).await?;
         if had_cri && !self.has_cri().await? {
             bail!("containerd's CRI did not start: {}", self.cri_error().await?.unwrap_or_default());
         }
@@ -240,7 +260,9 @@ impl Containerd {
         let undo = async {
             journal.roll_back(Reader::Containerd)?;
             if restarted {
-                self.dump()?;
+                if !DropIns::of(self)?.is_some_and(|drop_ins| drop_ins.need_restart()) {
+                    self.dump()?;
+                }
                 self.restart(had_cri).await?;
             }
             journal.settle(Reader::Containerd)
@@ -271,14 +293,43 @@ impl Transaction<'_> {
         stale: bool,
         check: impl Fn(&Dump) -> Result<()>,
     ) -> Result<()> {
+        let drop_ins = DropIns::of(self.containerd)?;
+        let before = (drop_ins.is_some() && !changes.is_empty()).then(|| self.containerd.dump()).transpose()?;
         self.journal.apply(Reader::Containerd, changes)?;
-        check(&self.containerd.dump()?)?;
+        let judge = || {
+            let dump = self.containerd.dump()?;
+            check(&dump)?;
+            // A removal may well bring back what a drop-in has hidden.
+            let before = before.as_ref().filter(|before| before.stage() < dump.stage());
+            before.map_or(Ok(()), |before| drop_ins::check_other_settings(before, &dump))
+        };
+        let is_judged_later = drop_ins.is_some_and(|drop_ins| drop_ins.need_restart());
+        if !is_judged_later {
+            judge()?;
+        }
         if std::mem::take(&mut self.interrupted) || stale || !changes.is_empty() {
             self.restarted = true;
             self.containerd.restart(self.had_cri).await?;
         }
-        Ok(())
+        if is_judged_later { judge() } else { Ok(()) }
     }
+}
+
+pub(crate) fn config_file(service: &Service) -> PathBuf {
+    service.path_flag(&["config", "c"]).unwrap_or_else(|| match service.distribution() {
+        // k3s hides the arguments of its containerd, which runs from `data/VERSION/bin` in its directory.
+        Some(rancher @ (Distribution::K3s | Distribution::Rke2)) => {
+            let own = service.program.ancestors().nth(4).map(|directory| directory.join(RANCHER_CONFIG));
+            let default = Path::new("/var/lib/rancher").join(rancher.name()).join(RANCHER_CONFIG);
+            own.filter(|path| path.exists()).unwrap_or(default)
+        }
+        Some(Distribution::K0s) | None => CONFIG.into(),
+    })
+}
+
+fn imports(file: &Document) -> Vec<PathBuf> {
+    let list = file.get(&["imports"]).and_then(Item::as_array);
+    list.into_iter().flatten().filter_map(|path| path.as_str().map(PathBuf::from)).collect()
 }
 
 fn command(service: &Service) -> Command {

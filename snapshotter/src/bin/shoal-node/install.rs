@@ -12,10 +12,12 @@ use crate::document::Document;
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::ProviderPaths;
-use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
+use crate::settings::{Dump, NYDUS, Stage};
 use crate::{Node, adopt, images, retire, service};
 
 pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
+/// The snapshotter's key for containerd's socket.
+pub(crate) const IMAGE_SERVICE: &[&str] = &["remote", "auth", "image_service_address"];
 /// What `--dry-run` prints on a node that is configured.
 pub(crate) const NO_CHANGE: &str = "no file would change";
 /// How long services that are starting, as after a boot, may take to answer.
@@ -51,9 +53,12 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if let Some(providers) = ProviderPaths::find() {
         providers.add_to(&mut file, journal.history(Reader::Snapshotter, &node.config))?;
     }
+    let mut kubelet_step = None;
     let endpoint = if options.kubelet {
         set_image_service(&mut file, &snapshotter, Some(&containerd.socket))?;
-        endpoint_changes(kubelet.as_ref(), &snapshotter.address)?
+        let changes = kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address)).transpose()?.flatten();
+        kubelet_step = changes.is_none().then(|| flag_advice(kubelet.is_some(), &snapshotter.address));
+        changes.unwrap_or_default()
     } else if options.no_kubelet {
         // A kubelet that is built into another program may still depend on the image service.
         if kubelet.is_some() {
@@ -69,29 +74,37 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if options.dry_run {
         let diffs: String = changes.iter().chain(&keychain).chain(&endpoint).map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
-        if let Some(step) = manual.filter(|_| !changes.is_empty()) {
-            say!("{step}");
+        if (manual.is_some() && !changes.is_empty()) || kubelet_step.is_some() {
+            say!(
+                "some changes are left to you; without --dry-run this command prepares the node, and prints them in a safe order"
+            );
         }
         return Ok(());
     }
 
     retire::cancel()?;
     start_snapshotter(&snapshotter).await?;
+    journal.kept.config = std::path::absolute(&node.config)?;
+    let leaves_containerd = manual.is_some() && std::mem::take(&mut journal.kept.has_snapshotter);
+    let leaves_kubelet = options.no_kubelet && journal.kept.kubelet.take().is_some();
+    if leaves_containerd || leaves_kubelet {
+        journal.save()?;
+    }
     let mut is_complete = true;
     match manual {
         None => {
             containerd.transaction(&mut journal, async |edits| switch(edits, &containerd, &snapshotter).await).await?;
+            journal.kept.containerd = Some(containerd.service.clone());
+            journal.kept.has_snapshotter = true;
+            journal.save()?;
         }
         Some(step) => {
-            if containerd.client().has_snapshotter(NYDUS).await? {
+            let is_registered = containerd.client().has_snapshotter(NYDUS).await?;
+            if is_registered {
                 adopt::all(&containerd.client()).await?;
             }
             if !changes.is_empty() {
-                say!("{}{step}", changes.iter().map(Change::diff).collect::<String>());
-                say!(
-                    "then run this command again, so that the images on the node keep working; if containerd discards \
-                     unpacked layers, do both for `proxy_plugins` alone first, or no pod starts in between"
-                );
+                advise(&containerd, &snapshotter, is_registered, &step)?;
                 ensure!(options.no_containerd, "containerd is not configured yet");
                 is_complete = false;
             }
@@ -104,6 +117,12 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     kubelet::apply(kubelet.as_ref(), &mut journal, &endpoint).await?;
     if !options.kubelet {
         reconfigure(&mut journal, keychain.as_slice(), false, &snapshotter).await?;
+    } else if let Some(step) = kubelet_step {
+        say!("{step}");
+    } else if let Some(restarted) = Kubelet::find()? {
+        ensure!(restarted.uses(&snapshotter.address)?, flag_advice(true, &snapshotter.address));
+        journal.kept.kubelet = Some(restarted.service);
+        journal.save()?;
     }
     if is_complete {
         say!("containerd is configured for Shoal; `shoal-node doctor` checks the node");
@@ -141,7 +160,7 @@ async fn switch(edits: &mut Transaction<'_>, containerd: &Containerd, snapshotte
     let stale = !matches!(running().await, Ok(Stage::Registered | Stage::Selected));
     edits.apply(&containerd.additions(snapshotter, Stage::Registered)?, stale, reaches(Stage::Registered)).await?;
     adopt::all(&client).await?;
-    if let Some(other) = dump.cri_snapshotter().filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name)) {
+    if let Some(other) = dump.other_snapshotter() {
         let mut stranded = images::stranded(&client, NYDUS).await?;
         stranded.retain(|image| image.holders.contains(other));
         ensure!(
@@ -168,17 +187,22 @@ async fn switch(edits: &mut Transaction<'_>, containerd: &Containerd, snapshotte
     adopt::all(&client).await.map(drop)
 }
 
-/// Returns the changes that make `socket` kubelet's image endpoint, or prints the flag that does.
-fn endpoint_changes(kubelet: Option<&Kubelet>, socket: &Path) -> Result<Vec<Change>> {
-    let obstacle = match kubelet.map(|kubelet| kubelet.additions(socket)).transpose()? {
-        Some(Some(changes)) => return Ok(changes),
-        Some(None) => "this kubelet's image endpoint cannot be set in a file",
-        // k3s and others have kubelet built in.
-        None => "found no kubelet",
-    };
+/// Only for a node whose image service answers, because kubelet exits without it.
+fn flag_advice(has_kubelet: bool, socket: &Path) -> String {
+    let obstacle =
+        if has_kubelet { "this kubelet's image endpoint cannot be set from here" } else { "found no kubelet" };
     let endpoint = kubelet::endpoint(socket);
-    say!("{obstacle}: start it with --image-service-endpoint={endpoint}, or lazy images get no pull secrets");
-    Ok(Vec::new())
+    format!("{obstacle}: start it with --image-service-endpoint={endpoint}, or lazy images get no pull secrets")
+}
+
+/// Prints what the operator has to do next. No pod starts from discarded layers that were not adopted, so those take two rounds.
+fn advise(containerd: &Containerd, snapshotter: &Config, has_adopted: bool, step: &str) -> Result<()> {
+    let is_early = !has_adopted && containerd.dump()?.cri_switch("discard_unpacked_layers") == Some(true);
+    let changes = containerd.additions(snapshotter, if is_early { Stage::Registered } else { Stage::Selected })?;
+    say!("{}{step}", changes.iter().map(Change::diff).collect::<String>());
+    let rest = if is_early { "; it then prints the remaining changes" } else { "" };
+    say!("then run this command again, so that the images on the node keep working{rest}");
+    Ok(())
 }
 
 /// Makes the snapshotter serve kubelet's image service from `containerd`, or stop that.
@@ -188,7 +212,7 @@ fn set_image_service(file: &mut Document, snapshotter: &Config, containerd: Opti
     }
     let current = snapshotter.image_service.as_deref().unwrap_or(Path::new(containerd::SOCKET));
     if let Some(socket) = containerd.filter(|socket| current.canonicalize().ok() != socket.canonicalize().ok()) {
-        file.set(&["remote", "auth", "image_service_address"], (&*socket.to_string_lossy()).into())?;
+        file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
     }
     Ok(())
 }

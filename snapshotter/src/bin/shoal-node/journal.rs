@@ -13,6 +13,8 @@ use anyhow::{Context, Result};
 use nydus_host::{input, private, text};
 use serde::{Deserialize, Serialize};
 
+use crate::service::Service;
+
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
 /// A directory, so that the lock leaves no file behind.
 const LOCK: &str = "/run";
@@ -35,6 +37,12 @@ impl Lock {
             other => other.map_err(io::Error::from),
         }
         .with_context(|| format!("locking {LOCK}"))?;
+        Ok(Self(file))
+    }
+
+    pub(crate) fn try_take() -> Result<Self> {
+        let file = File::open(LOCK).with_context(|| format!("opening {LOCK}"))?;
+        file.try_lock().context("another shoal-node is running")?;
         Ok(Self(file))
     }
 }
@@ -113,6 +121,18 @@ pub(crate) struct Pulls {
     pub(crate) are_the_charts: bool,
 }
 
+/// The services whose settings `reapply` puts back, each as it ran: the command of a unit may have only variables.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Kept {
+    pub(crate) containerd: Option<Service>,
+    /// containerd gets the snapshotter, and not only the mirror.
+    pub(crate) has_snapshotter: bool,
+    pub(crate) kubelet: Option<Service>,
+    /// The snapshotter's configuration.
+    pub(crate) config: PathBuf,
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Journal {
@@ -122,7 +142,8 @@ pub(crate) struct Journal {
     pending: BTreeMap<Reader, Vec<Change>>,
     pub(crate) retirement: Retirement,
     pub(crate) pulls: Pulls,
-    /// Those that were made for a `hosts.toml`. Even an empty one hides `_default`.
+    pub(crate) kept: Kept,
+    /// Those that were made for a file. Even an empty one hides the hosts of `_default`.
     pub(crate) directories: BTreeSet<PathBuf>,
 }
 
@@ -170,10 +191,8 @@ impl Journal {
             if is_derived || history.original == change.before {
                 history.derived.extend(change.after.clone().filter(|text| Some(text) != history.original.as_ref()));
             }
-            if reader == Reader::Hosts {
-                let missing = change.path.ancestors().skip(1).take_while(|directory| !directory.exists());
-                self.directories.extend(missing.map(Path::to_owned));
-            }
+            let missing = change.path.ancestors().skip(1).take_while(|directory| !directory.exists());
+            self.directories.extend(missing.map(Path::to_owned));
             self.pending.entry(reader).or_default().push(change.clone());
             self.save()?;
             replace(&change.path, change.after.as_deref(), 0o644)?;

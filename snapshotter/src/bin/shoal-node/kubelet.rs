@@ -1,5 +1,7 @@
 //! The node's kubelet, and its image endpoint, through which the snapshotter sees pull secrets.
 
+mod unit;
+
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -11,12 +13,14 @@ use nydus_host::text;
 use serde_json::Value;
 
 use crate::document::line_end;
-use crate::http;
 use crate::journal::{self, Change, Journal, Reader};
-use crate::service::{self, Service};
+use crate::service::{self, Distribution, Service};
+use crate::{containerd, http};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
+const DROP_IN: &str = "zz-shoal.conf";
+const EMPTY: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
 /// kubeadm's unit passes this path in a variable, which only a running kubelet shows.
 const KUBEADM_CONFIG: &str = "/var/lib/kubelet/config.yaml";
 /// How long a kubelet without a health port must run to count as started.
@@ -31,7 +35,9 @@ pub(crate) struct Kubelet {
 
 impl Kubelet {
     pub(crate) fn find() -> Result<Option<Self>> {
-        Ok(Service::find("kubelet")?.map(Self::of))
+        let found = Service::find("kubelet")?;
+        let is_running = found.as_ref().is_some_and(|service| service.pid.is_some());
+        Ok(if is_running { found } else { built_in()?.or(found) }.map(Self::of))
     }
 
     pub(crate) fn of(service: Service) -> Self {
@@ -63,26 +69,53 @@ impl Kubelet {
         })
     }
 
-    /// Returns the changes that make it use `socket`; `None` if only a flag can do that.
+    /// Whether its files name an image service other than the runtime's.
+    pub(crate) fn has_endpoint(&self) -> Result<bool> {
+        let value = |key| anyhow::Ok(self.setting(key)?.map(|(_, value)| value).filter(|value| value != ""));
+        Ok(value(KEY)?.is_some() && value(KEY)? != value("containerRuntimeEndpoint")?)
+    }
+
+    /// Whether its unit has the flag from `shoal-node`.
+    pub(crate) fn has_own_flag(&self) -> bool {
+        self.service.own_unit("kubelet").is_some_and(|unit| unit::drop_in(unit).exists())
+    }
+
+    /// Returns the changes that make it use `socket`; `None` if only the operator can do that.
     pub(crate) fn additions(&self, socket: &Path) -> Result<Option<Vec<Change>>> {
-        if self.uses(socket)? {
-            return Ok(Some(Vec::new()));
-        }
         let endpoint = endpoint(socket);
-        let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
-        // The key came with Kubernetes 1.27.
-        let has_key = || {
-            let printed = service::output(Command::new(&self.service.program).arg("--version"))?;
-            anyhow::Ok(service::version(&printed).is_none_or(|version| version >= (1, 27)))
-        };
-        let has_unit = self.service.own_unit("kubelet").is_some();
-        let path = match path {
-            Some(path) if has_unit && self.service.flag(&[FLAG]).is_none() && has_key()? => path,
+        let by_flag = |unit| unit::changes(unit, &self.service, &endpoint).map(Some);
+        let unit = match self.service.own_unit("kubelet") {
+            Some(unit) if self.has_own_flag() => return by_flag(unit),
+            _ if self.uses(socket)? => return Ok(Some(Vec::new())),
+            Some(unit) if self.service.flag(&[FLAG]).is_none() => unit,
             _ => return Ok(None),
         };
+        let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
+        match (self.service.distribution(), path) {
+            (Some(Distribution::K0s), _) => by_flag(unit),
+            (Some(Distribution::K3s | Distribution::Rke2), _) => self.by_drop_in(&endpoint),
+            (None, Some(path)) if self.knows_key()? => Self::by_edit(path, &endpoint).map(Some),
+            (None, _) if unit::passes_flags(unit, &self.service)? => by_flag(unit),
+            (None, _) => Ok(None),
+        }
+    }
+
+    /// The key came with Kubernetes 1.27.
+    fn knows_key(&self) -> Result<bool> {
+        let printed = service::output(Command::new(&self.service.program).arg("--version"))?;
+        Ok(service::version(&printed).is_none_or(|version| version >= (1, 27)))
+    }
+
+    fn by_drop_in(&self, endpoint: &str) -> Result<Option<Vec<Change>>> {
+        let Some(directory) = self.service.path_flag(&["config-dir"]) else { return Ok(None) };
+        let path = directory.join(DROP_IN);
+        Ok(Some(Vec::from_iter(Change::new(&path, journal::read(&path)?, Some(edit(EMPTY, Some(endpoint))?)))))
+    }
+
+    fn by_edit(path: &Path, endpoint: &str) -> Result<Vec<Change>> {
         let before = journal::read(path)?.with_context(|| format!("kubelet's {} does not exist", path.display()))?;
-        let after = edit(&before, Some(&endpoint)).with_context(|| format!("editing {}", path.display()))?;
-        Ok(Some(Vec::from_iter(Change::new(path, Some(before), Some(after)))))
+        let after = edit(&before, Some(endpoint)).with_context(|| format!("editing {}", path.display()))?;
+        Ok(Vec::from_iter(Change::new(path, Some(before), Some(after))))
     }
 
     /// Restarts a running kubelet, and waits until it is healthy, which it is only with a working image endpoint.
@@ -97,7 +130,7 @@ impl Kubelet {
     }
 
     /// Returns the address of the health port, if it answers.
-    async fn health(&self) -> Result<Option<String>> {
+    pub(crate) async fn health(&self) -> Result<Option<String>> {
         let value = |flag: &str, key: &str, default: &str| {
             let set = self.setting(key)?.map(|(_, value)| value.to_string().replace('"', ""));
             anyhow::Ok(self.service.flag(&[flag]).map(str::to_owned).or(set).unwrap_or(default.to_owned()))
@@ -108,16 +141,43 @@ impl Kubelet {
     }
 }
 
+/// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of containerd.
+fn built_in() -> Result<Option<Service>> {
+    let Some(sibling) = Service::of_distribution("containerd")? else { return Ok(None) };
+    let directory = containerd::config_file(&sibling).parent().map(|own| own.with_file_name("kubelet.conf.d"));
+    let flag = directory.filter(|path| path.is_dir()).map(|path| format!("--config-dir={}", path.display()));
+    Ok(flag.map(|flag| Service { args: vec![flag], ..sibling }))
+}
+
+/// Has systemd read a drop-in that has come or gone.
+pub(crate) fn reload_unit(journal: &Journal) -> Result<()> {
+    if journal.with_edited(Reader::Kubelet, Vec::new()).iter().any(|path| path.ends_with(unit::DROP_IN)) {
+        service::systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
+}
+
 /// Returns the changes that stop kubelet from using `socket`.
 pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Path) -> Result<Vec<Change>> {
     let flag = kubelet.and_then(|kubelet| kubelet.service.flag(&[FLAG]));
+    let mut paths = kubelet.map(|kubelet| kubelet.files.clone()).unwrap_or_default();
+    let drop_in = kubelet.and_then(|kubelet| kubelet.service.own_unit("kubelet")).map(unit::drop_in);
+    // A killed run may have deleted it before the restart.
+    let is_being_removed =
+        |path: &Path| journal.is_pending(Reader::Kubelet) && journal.history(Reader::Kubelet, path).is_some();
+    let is_own_flag = drop_in.as_deref().is_some_and(|path| path.exists() || is_being_removed(path));
+    paths.extend(drop_in);
     ensure!(
-        !flag.is_some_and(|endpoint| names(endpoint, socket)),
+        is_own_flag || !flag.is_some_and(|endpoint| names(endpoint, socket)),
         "kubelet would not start without the snapshotter: remove its flag --{FLAG}, and restart it"
     );
     let mut changes = Vec::new();
-    for path in journal.with_edited(Reader::Kubelet, kubelet.map(|kubelet| kubelet.files.clone()).unwrap_or_default()) {
+    for path in journal.with_edited(Reader::Kubelet, paths) {
         let Some(before) = journal::read(&path)? else { continue };
+        if path.ends_with(unit::DROP_IN) || path.ends_with(DROP_IN) {
+            changes.extend(Change::new(&path, Some(before), None));
+            continue;
+        }
         let context = || format!("editing {}", path.display());
         let value = |text: &str| anyhow::Ok(parse(text)?.get(KEY).and_then(Value::as_str).map(str::to_owned));
         if !value(&before).with_context(context)?.is_some_and(|endpoint| names(&endpoint, socket)) {
@@ -141,14 +201,17 @@ pub(crate) async fn apply(kubelet: Option<&Kubelet>, journal: &mut Journal, chan
         return Ok(());
     }
     let health = if let Some(kubelet) = kubelet { kubelet.health().await? } else { None };
-    let restart = async || if let Some(kubelet) = kubelet { kubelet.restart(health.as_deref()).await } else { Ok(()) };
+    let restart = async |journal: &Journal| {
+        reload_unit(journal)?;
+        if let Some(kubelet) = kubelet { kubelet.restart(health.as_deref()).await } else { Ok(()) }
+    };
     let mut outcome = journal.apply(Reader::Kubelet, changes);
     if outcome.is_ok() {
-        outcome = restart().await;
+        outcome = restart(journal).await;
     }
     if let Err(error) = &outcome {
         journal.roll_back(Reader::Kubelet)?;
-        restart().await.with_context(|| format!("{error:#}; with its earlier configuration"))?;
+        restart(journal).await.with_context(|| format!("{error:#}; with its earlier configuration"))?;
     }
     journal.settle(Reader::Kubelet)?;
     outcome.context("kubelet's configuration was restored")

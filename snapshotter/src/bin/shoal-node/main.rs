@@ -25,6 +25,7 @@ mod pod;
 mod providers;
 mod pulls;
 mod purge;
+mod reapply;
 mod retire;
 mod service;
 mod settings;
@@ -70,6 +71,9 @@ enum Command {
     Retire(retire::Options),
     /// Check the node, and print each problem with its fix
     Doctor(doctor::Options),
+    /// Put Shoal's settings back into a generated file: what the service's unit runs before it starts
+    #[command(hide = true)]
+    Reapply { target: reapply::Target },
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
@@ -118,6 +122,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
     match command {
         Command::Install(options) => install::run(&node, &options).await,
         Command::Pod(command) => pod::run(command, node.containerd).await,
+        Command::Reapply { target } => reapply::run(target).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Retire(options) => retire::run(&node, &options).await,

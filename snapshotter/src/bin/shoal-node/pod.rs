@@ -6,9 +6,11 @@ mod hooks;
 mod host;
 mod hosts;
 mod installer;
+mod intent;
 mod mirror;
 mod package;
 mod pulls;
+mod requirements;
 mod settings;
 
 use std::path::PathBuf;
@@ -38,7 +40,13 @@ pub(crate) enum Command {
     /// Run `doctor` on the pod's node
     Doctor { image: Option<String> },
     /// Make all nodes retire, and wait for them
-    Uninstall(hooks::Release),
+    Uninstall {
+        #[command(flatten)]
+        release: hooks::Release,
+        /// The pod's Job, which must be a hook of this release
+        #[arg(long, env = "SHOAL_JOB")]
+        job: Option<String>,
+    },
     /// Check the DaemonSets, the cluster of mirrors, and the pod's node
     Test(hooks::Release),
     /// Retire a node that the chart no longer reaches; run on the node itself
@@ -58,7 +66,7 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
             Command::Ready => installer::ready(),
             Command::Mirror(options) => mirror::configure(&options).await,
             Command::Doctor { image } => installer::doctor(&Settings::load()?, image).await,
-            Command::Uninstall(release) => hooks::uninstall(&release).await,
+            Command::Uninstall { release, job } => hooks::uninstall(&release, job.as_deref()).await,
             Command::Test(release) => hooks::test(&release, &Settings::load()?).await,
             Command::Leave { no_containerd } => {
                 installer::leave(&settings::Containerd { configure: !no_containerd, socket: containerd })

@@ -7,7 +7,7 @@ use nydus_host::text;
 
 use crate::document::Document;
 use crate::journal::History;
-use crate::service::Service;
+use crate::service::{Distribution, Service};
 
 const ENABLE_KEY: [&str; 3] = ["remote", "auth", "enable_kubelet_credential_providers"];
 const CONFIG_KEY: [&str; 3] = ["remote", "auth", "credential_provider_config"];
@@ -32,7 +32,7 @@ impl ProviderPaths {
     }
 
     pub(crate) fn of(kubelet: Option<&Service>) -> Result<Option<Self>> {
-        let paths = match kubelet {
+        let paths = match kubelet.filter(|kubelet| kubelet.distribution() != Some(Distribution::K3s)) {
             // Any user can name a process kubelet, and providers run as root.
             Some(kubelet) if !kubelet.is_started_by_root()? => None,
             Some(kubelet) => {

@@ -134,6 +134,7 @@ impl<'a> Plan<'a> {
             self.hosts_journal.roll_back(Reader::Hosts)?;
         }
         self.hosts_journal.remove_empty_directories()?;
+        journal.remove_empty_directories()?;
         self.hosts_journal.settle(Reader::Hosts)?;
         outcome
     }
@@ -159,6 +160,7 @@ impl<'a> Plan<'a> {
             };
             let new = self.config.iter().filter(|change| !self.is_undo && !earlier.contains(change));
             journal.pulls.config.extend(new.cloned());
+            journal.kept.containerd = Some(containerd.service.clone());
             let steps = containerd.transaction(journal, async |edits| {
                 edits.journal.apply(Reader::Containerd, &self.config)?;
                 edits.apply(&[], needs_restart, check).await

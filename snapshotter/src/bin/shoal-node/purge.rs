@@ -100,10 +100,21 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
         .lines()
         .filter(|file| !file.is_empty() && *file != PROGRAM)
         .try_for_each(|file| remove_file(&prefix.join(file)))?;
+    let directories = manifest.lines().filter_map(|file| Path::new(file).parent());
+    for directory in directories.filter(|path| path.to_string_lossy().ends_with(".service.d")) {
+        remove_if_empty(&prefix.join(directory))?;
+    }
     ["share/shoal", "share/doc/shoal"].iter().try_for_each(|directory| remove_tree(&prefix.join(directory)))?;
     retire::unschedule()?;
     remove_file(&prefix.join(PROGRAM))?;
     remove_tree(&prefix.join("lib/shoal"))
+}
+
+pub(crate) fn remove_if_empty(directory: &Path) -> Result<()> {
+    match fs::remove_dir(directory) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => Ok(()),
+        other => other.with_context(|| format!("deleting {}", directory.display())),
+    }
 }
 
 fn remove_file(path: &Path) -> Result<()> {

@@ -144,6 +144,9 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     containerd.dump()?;
     let changes = kubelet::removals(kubelet.as_ref(), journal, &snapshotter.address)?;
     kubelet::apply(kubelet.as_ref(), journal, &changes).await?;
+    journal.kept.kubelet = None;
+    journal.kept.has_snapshotter &= !journal.retirement.no_containerd;
+    journal.save()?;
     match step_back(&containerd, &snapshotter, journal, Stage::Registered).await? {
         Some(step) => say!("waiting for {step}"),
         None => remove_stranded(&containerd).await?,
@@ -199,6 +202,11 @@ struct Watch {
 
 /// The second phase.
 async fn finish(node: &Node) -> Result<()> {
+    if node.config.exists() {
+        // At boot, and without the lock, which containerd's unit needs for `reapply`.
+        let answers = async || Containerd::find(node).await?.has_cri().await;
+        service::retry(Duration::from_secs(60), |_| true, answers).await.context("waiting for containerd")?;
+    }
     let (mut reported, mut found) = (String::new(), None);
     let mut watch = Watch { has_removed_images: false, last_use: Instant::now() };
     loop {
@@ -229,6 +237,7 @@ async fn finish(node: &Node) -> Result<()> {
                 let plan = Plan::new(&Selection::default(), Some((&containerd, &containerd.dump()?)), &journal)?;
                 plan.apply(&mut journal, may_configure).await?.inspect(|step| say!("{step}"));
             }
+            journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;
         }
         let state = (!journal.pulls.are_the_charts).then(|| journal::DIRECTORY.into());
@@ -303,6 +312,9 @@ async fn unregister(
         if let Some(name) = remove_snapshots(&client, NYDUS, is_registered).await? {
             return Ok(Some(format!("whatever still refers to the snapshot {name} of namespace {}", client.namespace)));
         }
+    }
+    if std::mem::take(&mut journal.kept.has_snapshotter) {
+        journal.save()?;
     }
     step_back(containerd, snapshotter, journal, Stage::Absent).await
 }

@@ -8,16 +8,37 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use nydus_host::input;
 use nydus_snapshotter::processes;
+use serde::{Deserialize, Serialize};
 
+pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// containerd recovers every container before it answers, which takes minutes on a full node.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
 
+/// A Kubernetes distribution whose one unit writes the files of containerd and kubelet, and then runs both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Distribution {
+    K3s,
+    Rke2,
+    K0s,
+}
+
+impl Distribution {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::K3s => "k3s",
+            Self::Rke2 => "rke2",
+            Self::K0s => "k0s",
+        }
+    }
+}
+
 /// A program that runs, or that a unit would start.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Service {
     pub(crate) program: PathBuf,
     pub(crate) args: Vec<String>,
+    #[serde(skip)]
     pub(crate) pid: Option<i32>,
     /// May be that of a program that starts this one, such as k3s.
     pub(crate) unit: Option<String>,
@@ -29,9 +50,7 @@ impl Service {
     /// Prefers the process of `NAME.service` to any other of that name, and that to the unit's command.
     pub(crate) fn find(name: &str) -> Result<Option<Self>> {
         let unit = format!("{name}.service");
-        let named = processes::named(&[name]).context("reading /proc")?;
-        // A process that has exited since it was listed is skipped.
-        let mut found: Vec<Self> = named.into_iter().flat_map(Self::of_process).collect();
+        let mut found = Self::running(name)?;
         if let Some(index) = found.iter().position(|service| service.unit.as_ref() == Some(&unit)) {
             return Ok(Some(found.swap_remove(index)));
         }
@@ -41,6 +60,18 @@ impl Service {
             found.len()
         );
         if found.is_empty() { Self::of_unit(&unit) } else { Ok(found.pop()) }
+    }
+
+    fn running(name: &str) -> Result<Vec<Self>> {
+        let named = processes::named(&[name]).context("reading /proc")?;
+        // A process that has exited since it was listed is skipped.
+        Ok(named.into_iter().flat_map(Self::of_process).collect())
+    }
+
+    /// Returns the process of that name which a distribution runs. Any user can give a unit of their own such a name.
+    pub(crate) fn of_distribution(name: &str) -> Result<Option<Self>> {
+        let is_meant = |found: &Self| found.distribution().is_some() && found.is_started_by_root().is_ok_and(|is| is);
+        Ok(Self::running(name)?.into_iter().find(is_meant))
     }
 
     pub(crate) fn of_unit(unit: &str) -> Result<Option<Self>> {
@@ -97,9 +128,14 @@ impl Service {
         processes::is_started_by_root(pid).with_context(|| format!("inspecting process {pid}"))
     }
 
-    /// Returns the unit, unless it is that of another program.
+    pub(crate) fn distribution(&self) -> Option<Distribution> {
+        let unit = self.unit.as_deref()?;
+        [Distribution::K3s, Distribution::Rke2, Distribution::K0s].into_iter().find(|one| unit.starts_with(one.name()))
+    }
+
+    /// Returns the unit that restarts it: its own or its distribution's, but not that of a shell from which it was started.
     pub(crate) fn own_unit(&self, name: &str) -> Option<&str> {
-        self.unit.as_deref().filter(|unit| unit.contains(name) && has_systemd())
+        self.unit.as_deref().filter(|unit| (unit.contains(name) || self.distribution().is_some()) && has_systemd())
     }
 }
 
@@ -124,7 +160,9 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 pub(crate) fn systemctl(args: &[&str]) -> Result<String> {
-    output(Command::new("systemctl").args(args))
+    // A pod that has entered the node still has the PATH of its image.
+    let path = std::env::var("PATH").map_or(PATH.to_owned(), |own| format!("{own}:{PATH}"));
+    output(Command::new("systemctl").env("PATH", path).args(args))
 }
 
 pub(crate) fn property(unit: &str, name: &str) -> Result<String> {

@@ -1,7 +1,7 @@
 //! The settings that Shoal needs from containerd: where they go in its files, how they come out again, and whether they are in force.
 //!
-//! They are written into the existing files, not into a drop-in. On containerd 1.x an import replaces a plugin's whole section, and on any
-//! version a later import wins, so each setting goes into the file that has the last word on it.
+//! On containerd 1.x an import replaces a plugin's whole section, and on any version a later import wins, so each setting goes into the
+//! file that has the last word on it.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::document::Document;
 pub(crate) const NYDUS: &str = "nydus";
 pub(crate) const OVERLAYFS: &str = "overlayfs";
 
-const PLUGIN: &[&str] = &["proxy_plugins", NYDUS];
+pub(crate) const PLUGIN: &[&str] = &["proxy_plugins", NYDUS];
 const ANNOTATIONS: &[&str] = &["proxy_plugins", NYDUS, "exports", "enable_remote_snapshot_annotations"];
 const UNPACK: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
 /// CRI's section in files of version 1, of version 2, and for containerd 2.x.
@@ -30,6 +30,13 @@ fn cri_keys() -> [(&'static str, Value); 3] {
         ("disable_snapshot_annotations", false.into()),
         ("discard_unpacked_layers", false.into()),
     ]
+}
+
+/// Whether `add` may set this key.
+pub(crate) fn is_own_key(key: &[String]) -> bool {
+    let key: Vec<&str> = key.iter().map(String::as_str).collect();
+    let is_of_cri = CRI.iter().any(|section| cri_keys().iter().any(|(name, _)| key == below(section, name)));
+    is_of_cri || key.starts_with(PLUGIN) || key.starts_with(UNPACK)
 }
 
 fn below<'a>(table: &[&'a str], key: &'a str) -> Vec<&'a str> {
@@ -177,6 +184,15 @@ impl Dump {
 
     pub(crate) fn cri_snapshotter(&self) -> Option<&str> {
         self.0.string(&below(self.cri()?, "snapshotter"))
+    }
+
+    pub(crate) fn cri_switch(&self, key: &str) -> Option<bool> {
+        self.0.get(&below(self.cri()?, key))?.as_bool()
+    }
+
+    /// Returns CRI's snapshotter, unless it is overlayfs or Shoal's.
+    pub(crate) fn other_snapshotter(&self) -> Option<&str> {
+        self.cri_snapshotter().filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name))
     }
 
     pub(crate) fn stage(&self) -> Stage {

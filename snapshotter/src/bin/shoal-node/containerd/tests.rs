@@ -243,11 +243,52 @@ fn killed_run_can_be_undone() {
 }
 
 #[test]
-fn generated_files_name_their_template() {
-    for Fixture { containerd, .. } in all() {
-        let config = "/var/lib/rancher/rke2/agent/etc/containerd/config.toml".into();
+fn generated_file_stays_and_keeps_its_effect() {
+    for mut node in all() {
+        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        let directory = node.containerd.config.with_file_name("config.toml.d");
+        let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
+        for text in [DISCARDING, INLINE, &default] {
+            let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("imports"));
+            let text = format!("imports = ['{}/*.toml']\n{}", directory.display(), String::from_iter(lines));
+            node.write(RANCHER_CONFIG, &text);
+            let before = node.containerd.dump().expect("accepted");
+            drop_ins::check_other_settings(&before, &node.install()).expect("nothing else changes");
+            assert_eq!(node.read(RANCHER_CONFIG), text);
+            node.retire();
+            node.journal.remove_empty_directories().expect("removed");
+            assert!(!directory.exists());
+        }
+    }
+}
+
+#[test]
+fn lost_setting_is_named() {
+    let dump = |text: &str| Dump(Document::parse(text).expect("valid"));
+    let error = drop_ins::check_other_settings(&dump(DISCARDING), &dump(EMPTY)).expect_err("refused").to_string();
+    assert!(error.ends_with("change plugins.io.containerd.grpc.v1.cri.cni.bin_dir"), "{error}");
+}
+
+#[test]
+fn list_of_directories_avoids_the_transfer_service() {
+    for mut node in all() {
+        let text = format!("{EMPTY}[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/a:/b'\n");
+        node.write("config.toml", &text);
+        let made = node.set_config_path().expect("planned");
+        assert_eq!(config_path::concerns_cri(&made).expect("valid"), node.containerd.version >= (2, 1));
+        assert!(!config_path::is_missing(&node.containerd.dump().expect("accepted")));
+        node.write("config.toml", &format!("# Later.\n{}", node.read("config.toml")));
+        node.unset_config_path(&made);
+        assert_eq!(node.read("config.toml"), format!("# Later.\n{text}"));
+    }
+}
+
+#[test]
+fn generated_file_without_imports_is_refused() {
+    for Fixture { containerd, directory, .. } in all() {
+        let config = directory.path().join(RANCHER_CONFIG);
         let step = Containerd { config, version: (2, 0), ..containerd.clone() }.manual_step().expect("a step");
-        assert!(step.contains("/var/lib/rancher/rke2/agent/etc/containerd/config-v3.toml.tmpl"), "{step}");
+        assert!(step.contains("upgrade to a release that imports"), "{step}");
         assert!(Containerd { version: (1, 5), ..containerd }.check_version().is_err());
     }
 }

@@ -34,7 +34,8 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
     }
     let running = containerd.running_stage(&config.root).await.context("it does not answer");
-    let running = found.check(running, "run `systemctl restart containerd`, and read `journalctl -u containerd`")?;
+    let unit = containerd.service.own_unit("containerd").unwrap_or("containerd").trim_end_matches(".service");
+    let running = found.check(running, format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"))?;
     let wanted = if containerd.has_cri().await.is_ok_and(|has| has) { Stage::Selected } else { Stage::Registered };
     if missing.is_empty() && running < wanted {
         found.problem("it has not loaded its configuration for Shoal", INSTALL);
@@ -45,7 +46,7 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     // containerd would wait for a snapshotter that is down, which has its own finding.
     if running != Stage::Absent && Client::at(&config.address).impatient().ping_snapshotter().await.is_ok() {
         let checked = layers(found, &containerd.client().impatient(), config, running).await;
-        found.check(checked, "run `systemctl restart containerd`");
+        found.check(checked, format!("run `systemctl restart {unit}`"));
     }
     Some(())
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Patch, PatchParams};
+use kube::api::{GetParams, Patch, PatchParams};
 use kube::{Api, Client, Config};
 use nydus_host::input;
 use serde_json::json;
@@ -47,7 +47,8 @@ pub(super) async fn label(node: &str, label: &str) -> Result<Option<String>> {
 /// Removes the taints with this key. Fails if another controller changes the node meanwhile.
 pub(super) async fn lift_taint(node: &str, key: &str) -> Result<()> {
     let (nodes, context) = (Api::<Node>::all(client()?), || format!("lifting the taint {key} of node {node}"));
-    let found = nodes.get(node).await.with_context(context)?;
+    // From the API server's cache, because every node keeps asking.
+    let found = nodes.get_with(node, &GetParams::any()).await.with_context(context)?;
     let mut taints = found.spec.and_then(|spec| spec.taints).unwrap_or_default();
     if taints.iter().any(|taint| taint.key == key) {
         taints.retain(|taint| taint.key != key);

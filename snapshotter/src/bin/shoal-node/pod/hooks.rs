@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client};
 use nydus_host::text;
 use serde_json::json;
 
 use super::settings::Settings;
-use super::{api, installer, mirror};
+use super::{api, installer, intent, mirror};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,10 +51,15 @@ impl Release {
 }
 
 /// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
-pub(super) async fn uninstall(release: &Release) -> Result<()> {
+pub(super) async fn uninstall(release: &Release, job: Option<&str>) -> Result<()> {
     let (client, installers) = (api::client()?, release.object("node"));
     let (sets, pods) =
         (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
+    if let Some(job) = job
+        && !release.until(async || confirm(&client, job, &installers).await).await?
+    {
+        return Ok(());
+    }
     let container = json!({"name": "installer", "env": [{"name": "SHOAL_STATE", "value": "absent"}]});
     // All at once, so that a node that is down holds up no other.
     let patch = Patch::Strategic(json!({"spec": {
@@ -75,6 +81,24 @@ pub(super) async fn uninstall(release: &Release) -> Result<()> {
     }
     say!("all nodes have retired");
     Ok(())
+}
+
+/// Returns whether the release is being uninstalled. If not, deletes the Job, which the next `kubectl apply` could not change.
+async fn confirm(client: &Client, name: &str, installers: &str) -> Result<bool> {
+    let jobs = Api::<Job>::default_namespaced(client.clone());
+    let sets = Api::<DaemonSet>::default_namespaced(client.clone());
+    let job = jobs.get_opt(name).await.with_context(|| format!("reading Job {name}"))?;
+    let set = sets.get_opt(installers).await.with_context(|| format!("reading DaemonSet {installers}"))?;
+    let Some((job, set)) = job.zip(set) else {
+        say!("nothing to do: {name} or {installers} does not exist");
+        return Ok(false);
+    };
+    let Some(reason) = intent::objection(&job.metadata, &set.metadata) else { return Ok(true) };
+    say!("Shoal stays, because {reason}; to remove it, set the value state=absent");
+    let same_job = Preconditions { uid: job.metadata.uid, resource_version: None };
+    let deleted = jobs.delete(name, &DeleteParams::background().preconditions(same_job)).await;
+    unless_missing(deleted).with_context(|| format!("deleting Job {name}"))?;
+    Ok(false)
 }
 
 pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {

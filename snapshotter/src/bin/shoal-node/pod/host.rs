@@ -13,11 +13,11 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nydus_host::{input, private};
 
 use super::files;
+use crate::service::PATH;
 
 /// The chart's own directory on the node.
 const STATE: &str = "/var/lib/shoal-chart";
 const UNIT: &str = "shoal-chart.service";
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs `work` on a thread that sees the node's files. The pod's stay below `/proc/self/root`.
 pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {

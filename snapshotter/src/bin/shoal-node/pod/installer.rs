@@ -8,49 +8,65 @@ use nydus_host::text;
 
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
-use super::{api, files, host, mirror, package, pulls};
+use super::{api, files, host, mirror, package, pulls, requirements};
+use crate::purge;
+use crate::settings::Stage;
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 const DRIFT_INTERVAL: Duration = Duration::from_secs(60);
+/// A node pool may put the taint back.
+const TAINT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long the taint waits for the mirror, without which pods run too.
 const MIRROR_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<()> {
     set_ready(false)?;
     if state == State::Absent {
-        host::enter(move || leave(&settings.containerd)).await?;
+        host::enter(move || {
+            leave(&settings.containerd)?;
+            // kubelet has made it, if the installer has refused this node.
+            if settings.mirror_directory.exists() { purge::remove_if_empty(&settings.mirror_directory) } else { Ok(()) }
+        })
+        .await?;
         say!("the node has retired");
         set_ready(true)?;
         return std::future::pending().await;
+    }
+    if settings.snapshotter.is_some() {
+        host::enter(requirements::check).await?;
     }
     provide(&settings).await?;
     let (wanted, name) = (settings.clone(), node.to_owned());
     host::enter(move || set_up(&wanted, &name)).await?;
     say!("the node is set up");
 
-    let (started, mut taint, mut reported) = (Instant::now(), settings.taint.as_deref(), None);
+    let started = Instant::now();
+    let mut lifted: Option<Instant> = None;
+    let mut reported = None;
     let (mut compared, mut drift) = (started, find_drift(&settings).await);
     let mut courier = Courier::default();
-    let mut has_adopted = settings.containerd.configure || settings.snapshotter.is_none();
+    let mut stage = if settings.containerd.configure { Stage::Selected } else { Stage::Absent };
     loop {
-        if !has_adopted {
+        if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {
             let containerd = settings.containerd.clone();
-            let adopted = host::enter(move || package::adopt_if_selected(&containerd)).await;
-            (has_adopted, drift) = (matches!(adopted, Ok(true)), adopted.err().map(|error| text::report(&*error)));
+            let reached = host::enter(move || package::follow_operator(&snapshotter, &containerd, stage)).await;
+            drift = reached.map(|reached| stage = reached).err().map(|error| text::report(&*error));
         }
         if compared.elapsed() > DRIFT_INTERVAL {
             (compared, drift) = (Instant::now(), find_drift(&settings).await);
         }
         let mut outcome =
             check(&settings).await.and(drift.clone().map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift))));
-        if let (Ok(()), Some(key)) = (&outcome, taint)
+        let is_in_order = outcome.is_ok();
+        if let Some(key) = settings.taint.as_deref().filter(|_| is_in_order)
+            && lifted.is_none_or(|at| at.elapsed() > TAINT_INTERVAL)
             && (started.elapsed() > MIRROR_WAIT || mirror::members().await.is_ok())
         {
-            outcome = api::lift_taint(node, key).await.inspect(|()| taint = None);
+            outcome = api::lift_taint(node, key).await.inspect(|()| lifted = Some(Instant::now()));
         }
-        set_ready(outcome.is_ok() && taint.is_none())?;
+        set_ready(is_in_order && (settings.taint.is_none() || lifted.is_some()))?;
         let problem = outcome
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)
@@ -66,12 +82,16 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
 
 fn set_up(settings: &Settings, node: &str) -> Result<()> {
     // Pods run without it, and `find_drift` keeps this one from becoming ready.
-    if let Err(error) = pulls::set(&settings.pulls(), &settings.containerd) {
-        say!("{}", text::report(&*error));
-    }
+    let set_pulls = || {
+        if let Err(error) = pulls::set(&settings.pulls(), &settings.containerd) {
+            say!("{}", text::report(&*error));
+        }
+    };
+    set_pulls();
     match &settings.snapshotter {
         Some(snapshotter) => package::install(snapshotter, &settings.containerd, node),
-        None => package::retire(&settings.containerd, host::state("package")),
+        // Without the snapshotter's settings, CRI may pull in another way.
+        None => package::retire(&settings.containerd, host::state("package")).map(|()| set_pulls()),
     }
 }
 
@@ -131,9 +151,9 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
         say!("this node runs only the mirror, which counts {} members", mirror::members().await?);
         return find_drift(settings).await.map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift)));
     }
-    let address = settings.containerd.address();
+    let containerd = settings.containerd.clone();
     let status = host::enter(move || {
-        let status = host::command(package::PROGRAM).arg("doctor").args(address).args(image).status();
+        let status = host::command(package::PROGRAM).arg("doctor").args(containerd.address()).args(image).status();
         status.with_context(|| format!("running {} on the node; see the installer's log", package::PROGRAM))
     });
     ensure!(

@@ -3,6 +3,7 @@
 //! The directory is root's, so that the mirror cannot put a link where the installer writes. Only `data` in it is the mirror's.
 
 use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ const USER: u32 = 65532;
 const METRICS: &str = "127.0.0.1:4002";
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECTORIES: Directories = Directories("mirror-directories");
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Where Debian and Alpine, Red Hat, and SUSE keep the trusted CAs.
 const CA_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
@@ -40,12 +42,17 @@ pub(crate) struct Options {
     output: PathBuf,
 }
 
-/// Makes the directory, with the node's CAs. Runs on the node.
+/// Makes the directory, with the node's CAs and name servers. Runs on the node.
 pub(super) fn prepare(directory: &Path) -> Result<()> {
     DIRECTORIES.add(directory)?;
     let bundle = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
     let bundle = bundle.map(|path| fs::read(path).with_context(|| format!("reading {}", path.display())));
     files::write(&directory.join("node-ca.crt"), &bundle.transpose()?.unwrap_or_default(), 0o644)?;
+    let servers = match fs::read(RESOLV_CONF) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        other => other.with_context(|| format!("reading {RESOLV_CONF}"))?,
+    };
+    files::write(&directory.join("node-resolv.conf"), &servers, 0o644)?;
     let data = directory.join("data");
     fs::set_permissions(directory, Permissions::from_mode(0o755))
         .and_then(|()| private::create_dir(&data))

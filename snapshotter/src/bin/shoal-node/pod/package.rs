@@ -16,8 +16,9 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::files;
 use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
+use crate::containerd::SOCKET;
 use crate::document::Document;
-use crate::install::{NO_CHANGE, SNAPSHOTTER_UNIT};
+use crate::install::{IMAGE_SERVICE, NO_CHANGE, SNAPSHOTTER_UNIT};
 use crate::providers::ProviderPaths;
 use crate::settings::{Dump, Stage};
 use crate::{journal, service};
@@ -50,10 +51,16 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     let root = own_root(containerd)?;
     let tree = host::state("package");
     let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
-    // `install` would add them too, but an upgraded snapshotter must not run without them until then.
-    if let Some((providers, text)) = ProviderPaths::find().zip(configuration.get_mut("config.toml")) {
+    // `install` would add these too, but an upgraded snapshotter must not run without them until then.
+    if let Some(text) = configuration.get_mut("config.toml") {
         let mut file = Document::parse(text)?;
-        providers.add_to(&mut file, None)?;
+        if let Some(providers) = ProviderPaths::find() {
+            providers.add_to(&mut file, None)?;
+        }
+        let socket = containerd.inspect().map(|(found, _)| found.socket).filter(|socket| socket != Path::new(SOCKET));
+        if let Some(socket) = socket.filter(|_| file.get(IMAGE_SERVICE).is_none()) {
+            file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
+        }
         *text = file.text();
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
@@ -94,9 +101,9 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
         return Ok(Document::parse(&text)?.string(&["root"]).filter(|root| root.ends_with(ROOT)).map(str::to_owned));
     }
     // `install` reports a containerd that cannot be inspected.
-    let Some((_, Dump(dump))) = containerd.inspect() else { return Ok(None) };
-    let root =
-        dump.string(&["root"]).map(|root| root.trim_end_matches('/')).filter(|root| *root != "/var/lib/containerd");
+    let Some((found, Dump(dump))) = containerd.inspect() else { return Ok(None) };
+    let root = found.service.flag(&["root"]).or(dump.string(&["root"]));
+    let root = root.map(|root| root.trim_end_matches('/')).filter(|root| *root != "/var/lib/containerd");
     Ok(root.map(|root| format!("{root}{ROOT}")))
 }
 
@@ -105,15 +112,18 @@ fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<
     [vec!["install".into(), kubelet.into()], containerd.flags()].concat()
 }
 
-/// Adopts the node's layers if the operator has switched containerd to the snapshotter, and returns whether it has. Until then a node
-/// that discards layers starts no pod, not even a new installer.
-pub(super) fn adopt_if_selected(containerd: &Containerd) -> Result<bool> {
-    let is_selected = containerd.inspect().is_some_and(|(_, dump)| dump.stage() == Stage::Selected);
-    if is_selected {
+/// Returns how far the operator has configured containerd. If that is beyond `known`, adopts the node's layers and prints the next changes.
+/// Without the adoption a node that discards layers starts no pod, not even a new installer.
+pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd, known: Stage) -> Result<Stage> {
+    let stage = containerd.inspect().map_or(known, |(_, dump)| dump.stage());
+    if stage > known {
         let adopted = service::output(host::command(PROGRAM).arg("adopt").args(containerd.address()));
         say!("{}", adopted.context("containerd's file names the snapshotter; has it been restarted?")?.trim_end());
+        if stage == Stage::Registered {
+            host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))?;
+        }
     }
-    Ok(is_selected)
+    Ok(stage)
 }
 
 /// Fails if something else has rewritten the files of containerd or kubelet.

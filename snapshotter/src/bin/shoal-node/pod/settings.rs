@@ -70,16 +70,26 @@ impl Settings {
 }
 
 impl Containerd {
-    /// Returns the flags of `shoal-node` that name the socket.
+    /// Returns the flags of `shoal-node` that name the socket. Runs on the node, which may have Docker's containerd beside that of pods.
     pub(super) fn address(&self) -> Vec<OsString> {
-        self.socket.iter().flat_map(|socket| ["--containerd".into(), socket.into()]).collect()
+        let of_distribution = || {
+            let service = Service::of_distribution("containerd").ok()??;
+            Some(crate::containerd::Containerd::of(service, None).ok()?.socket)
+        };
+        let socket = self.socket.clone().or_else(of_distribution);
+        socket.into_iter().flat_map(|socket| ["--containerd".into(), socket.into()]).collect()
     }
 
     /// Returns the node's containerd with its configuration; none if that cannot be found out. Runs on the node.
     pub(super) fn inspect(&self) -> Option<(crate::containerd::Containerd, Dump)> {
-        let found = crate::containerd::Containerd::of(Service::find("containerd").ok()??, None).ok()?;
-        let is_meant = self.socket.as_ref().is_none_or(|socket| *socket == found.socket);
-        found.dump().ok().filter(|_| is_meant).map(|dump| (found, dump))
+        let services = [Service::of_distribution("containerd"), Service::find("containerd")];
+        let mut all = services
+            .into_iter()
+            .flatten()
+            .flatten()
+            .flat_map(|service| crate::containerd::Containerd::of(service, None));
+        let found = all.find(|found| self.socket.as_ref().is_none_or(|socket| *socket == found.socket))?;
+        found.dump().ok().map(|dump| (found, dump))
     }
 
     /// Returns the flags of `install` and `retire`.

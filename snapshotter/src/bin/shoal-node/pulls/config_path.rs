@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use toml_edit::Item;
 
-use crate::containerd::{self, Containerd};
+use crate::containerd::Containerd;
+use crate::containerd::drop_ins::{self, DropIns};
 use crate::document::Document;
 use crate::journal::{self, Change};
 use crate::settings::Dump;
@@ -25,13 +26,26 @@ const CRI: [Key; 3] = [
 ];
 const TRANSFER: Key = &["plugins", "io.containerd.transfer.v1.local", "config_path"];
 
+const LOCAL_PULL: Key = &["plugins", "io.containerd.cri.v1.images", "use_local_image_pull"];
+
 /// Returns CRI's key in force, and its value; `None` if CRI is disabled.
 fn in_force(Dump(dump): &Dump) -> Option<(Key, &str)> {
     CRI.into_iter().rev().find_map(|key| Some((key, dump.string(key)?)))
 }
 
-pub(crate) fn is_missing(dump: &Dump) -> bool {
+fn is_empty(dump: &Dump) -> bool {
     in_force(dump).is_some_and(|(_, value)| value.is_empty())
+}
+
+/// Whether CRI's pulls read no `hosts.toml` of ours.
+pub(crate) fn is_missing(dump: &Dump) -> bool {
+    in_force(dump).is_some_and(|(_, value)| value.is_empty() || is_misread(dump, value))
+}
+
+/// From containerd 2.1 on CRI pulls through the transfer service, which takes a list for one directory. Each of these settings stops that.
+fn is_misread(dump: &Dump, value: &str) -> bool {
+    let defaults = [(LOCAL_PULL[2], false), ("discard_unpacked_layers", false), ("disable_snapshot_annotations", true)];
+    value.contains(':') && defaults.into_iter().all(|(key, default)| dump.cri_switch(key) == Some(default))
 }
 
 /// The operator's value, or else the one to set: directories, separated by colons.
@@ -54,32 +68,36 @@ impl ConfigPath {
         self.0.split(':').filter(|directory| !directory.is_empty()).map(PathBuf::from).collect()
     }
 
-    /// Returns the changes that set it where it is empty.
+    /// Returns the changes that set it where it is empty, and make CRI read all of it.
     pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump) -> Result<Vec<Change>> {
         refuse_older_settings(dump).with_context(|| format!("{} is left as it is", containerd.config.display()))?;
-        let paths = containerd.files(dump)?;
-        let (texts, mut files): (Vec<_>, Vec<_>) =
-            paths.iter().map(|path| containerd::load(path)).collect::<Result<_>>()?;
+        containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump))
+    }
+
+    fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump) -> Result<()> {
         let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
         let is_old = containerd.version.0 == 1;
         // On containerd 1.x an import replaces a plugin's whole section.
         let owner = |files: &[Document], key: Key| {
             files.iter().rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
-        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_missing(dump)) {
+        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_empty(dump)) {
             // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of version 1.
             let is_wanted = of_version == version.clamp(1, 3) || (version, of_version, is_old) == (1, 3, false);
-            if let Some(index) = owner(&files, key).filter(|_| is_wanted || !is_old).or(is_wanted.then_some(0)) {
+            if let Some(index) = owner(files, key).filter(|_| is_wanted || !is_old).or(is_wanted.then_some(0)) {
                 files[index].set(key, self.0.as_str().into())?;
             }
         }
-        if version > 1 && dump.0.string(TRANSFER) == Some("") {
-            let (index, first) = (owner(&files, TRANSFER).unwrap_or(0), &self.directories()[0]);
+        if is_misread(dump, &self.0) {
+            let index = owner(files, LOCAL_PULL).unwrap_or(0);
+            files[index].set(LOCAL_PULL, true.into())?;
+        }
+        // k0s restarts containerd for any drop-in, and this key is not worth that.
+        if version > 1 && dump.0.string(TRANSFER) == Some("") && DropIns::of(containerd)?.is_none() {
+            let (index, first) = (owner(files, TRANSFER).unwrap_or(0), &self.directories()[0]);
             files[index].set(TRANSFER, (&*first.to_string_lossy()).into())?;
         }
-        let edits = paths.iter().zip(texts).zip(files);
-        let edits = edits.filter(|((_, before), file)| before.is_some() || file.get(&["plugins"]).is_some());
-        Ok(edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect())
+        Ok(())
     }
 }
 
@@ -101,6 +119,10 @@ fn refuse_older_settings(dump: &Dump) -> Result<()> {
     Ok(())
 }
 
+fn value(file: &Document, key: Key) -> Option<(Option<&str>, Option<bool>)> {
+    file.get(key).map(|found| (found.as_str(), found.as_bool()))
+}
+
 fn parse(text: &Option<String>) -> Result<Document> {
     Document::parse(text.as_deref().unwrap_or_default())
 }
@@ -115,8 +137,8 @@ pub(crate) fn removals(made: &[Change]) -> Result<Vec<Change>> {
             text.clone_from(&change.before);
         } else if text.is_some() {
             let (mut file, before, after) = (parse(text)?, parse(&change.before)?, parse(&change.after)?);
-            for key in CRI.into_iter().chain([TRANSFER]) {
-                if after.string(key) != before.string(key) && after.string(key) == file.string(key) {
+            for key in CRI.into_iter().chain([TRANSFER, LOCAL_PULL]) {
+                if value(&after, key) != value(&before, key) && value(&after, key) == value(&file, key) {
                     match before.get(key).and_then(Item::as_value) {
                         Some(old) => file.set(key, old.clone())?,
                         None => file.remove(key),
@@ -130,11 +152,11 @@ pub(crate) fn removals(made: &[Change]) -> Result<Vec<Change>> {
     Ok(texts.into_iter().filter_map(|(path, (before, after))| Change::new(path, before, after)).collect())
 }
 
-/// Whether CRI's key changes. The other is worth no restart: CRI and `ctr` pass their own directory to the transfer service.
+/// Whether a key of CRI changes. The other is worth no restart: CRI and `ctr` pass their own directory to the transfer service.
 pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
     for change in changes {
         let (before, after) = (parse(&change.before)?, parse(&change.after)?);
-        if CRI.into_iter().any(|key| before.string(key) != after.string(key)) {
+        if CRI.into_iter().chain([LOCAL_PULL]).any(|key| value(&before, key) != value(&after, key)) {
             return Ok(true);
         }
     }

@@ -1,0 +1,144 @@
+//! Settings for a containerd whose main file is generated at each start, as on k3s, RKE2 and k0s.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use nydus_host::text;
+use toml::{Table, Value};
+
+use super::{Containerd, RANCHER_CONFIG, imports, load};
+use crate::journal::{self, Change};
+use crate::settings::{self, Dump, Stage};
+
+/// The snapshotter's settings. A later file wins.
+pub(super) const SNAPSHOTTER: &str = "zz-shoal.toml";
+/// Those for pulls through the mirror, which may outlast the snapshotter.
+pub(crate) const PULLS: &str = "zz-shoal-pulls.toml";
+const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
+const K0S_HEADER: &str = "# k0s_managed=true";
+
+/// The values of a file, each by its whole key.
+type Values = BTreeMap<Vec<String>, Value>;
+
+/// How a drop-in's section of a plugin is combined with the generated one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Merge {
+    ByContainerd,
+    /// k0s does it for containerd 1.x when it starts.
+    ByDistribution,
+    /// containerd 1.x takes only the last.
+    Never,
+}
+
+/// The directory of the files that the generated one imports.
+#[derive(Debug)]
+pub(crate) struct DropIns {
+    directory: PathBuf,
+    merge: Merge,
+    /// Of the main file. containerd 2.1 migrates all files by the version of the last.
+    version: i64,
+}
+
+impl DropIns {
+    /// Returns `None` if the main file is the operator's, imports no directory, or has the snapshotter from a template.
+    pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
+        let (text, main) = load(&containerd.config)?;
+        let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
+        let (directory, on_1_x) = if text.is_some_and(|text| text.starts_with(K0S_HEADER)) {
+            (Some("containerd.d".into()), Merge::ByDistribution)
+        } else if containerd.config.ends_with(RANCHER_CONFIG) && main.get(settings::PLUGIN).is_none() {
+            let pattern = imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml"));
+            (pattern.as_deref().and_then(Path::parent).map(Path::to_owned), Merge::Never)
+        } else {
+            return Ok(None);
+        };
+        let merge = if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
+        Ok(directory.map(|directory| Self { directory: containerd.config.with_file_name(directory), merge, version }))
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    pub(super) fn contains(&self, path: &Path) -> bool {
+        path.starts_with(&self.directory)
+    }
+
+    /// Whether `containerd config dump` shows a change only after the distribution's restart.
+    pub(super) fn need_restart(&self) -> bool {
+        self.merge == Merge::ByDistribution
+    }
+
+    /// Returns the change of one drop-in that has the effect of `edits`.
+    pub(super) fn collect(&self, name: &str, edits: &[Change]) -> Result<Option<Change>> {
+        if edits.is_empty() {
+            return Ok(None);
+        }
+        let path = self.path(name);
+        let before = journal::read(&path)?;
+        let mut own = values(before.as_deref())?;
+        own.insert(vec!["version".to_owned()], self.version.into());
+        for edit in edits {
+            let old = values(edit.before.as_deref())?;
+            let new = values(edit.after.as_deref())?;
+            for changed in new.keys().filter(|key| old.get(*key) != new.get(*key)) {
+                let is_replaced = self.merge == Merge::Never || changed[0] == settings::PLUGIN[0];
+                let needed = changed.get(..2).filter(|_| is_replaced).unwrap_or(changed);
+                own.extend(new.clone().into_iter().filter(|(key, _)| key.starts_with(needed)));
+            }
+        }
+        Ok(Change::new(&path, before, Some(print(own)?)))
+    }
+
+    /// Returns the change of the snapshotter's drop-in that leads back to `stage`.
+    pub(super) fn removal(&self, stage: Stage) -> Result<Option<Change>> {
+        let path = self.path(SNAPSHOTTER);
+        let Some(before) = journal::read(&path)? else { return Ok(None) };
+        let mut own = values(Some(&before))?;
+        own.retain(|key, _| key[0] != "plugins");
+        let after = (stage != Stage::Absent).then(|| print(own)).transpose()?;
+        Ok(Change::new(&path, Some(before), after))
+    }
+}
+
+/// Fails if two dumps differ in anything but the snapshotter's settings. Names no value, because some are passwords.
+pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
+    let old = values(Some(&before.0.text()))?;
+    let new = values(Some(&after.0.text()))?;
+    let is_changed = |(key, value): &(&Vec<String>, &Value)| {
+        !value.is_table() && new.get(*key) != Some(value) && key[0] != "imports" && !settings::is_own_key(key)
+    };
+    let changed: Vec<String> = old.iter().filter(is_changed).map(|(key, _)| key.join(".")).collect();
+    ensure!(changed.is_empty(), "Shoal's drop-in would also change {}", changed.join(", "));
+    Ok(())
+}
+
+fn values(file: Option<&str>) -> Result<Values> {
+    let mut found = Values::new();
+    let mut tables = vec![(Vec::new(), text::from_toml::<Table>(file.unwrap_or_default())?)];
+    while let Some((prefix, table)) = tables.pop() {
+        for (name, value) in table {
+            let key = [&prefix[..], &[name]].concat();
+            match value {
+                Value::Table(inner) if !inner.is_empty() => tables.push((key, inner)),
+                value => drop(found.insert(key, value)),
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn print(values: Values) -> Result<String> {
+    let mut file = Table::new();
+    for (key, value) in values {
+        let (name, parents) = key.split_last().context("a value has a key")?;
+        let mut table = &mut file;
+        for parent in parents {
+            let inner = table.entry(parent).or_insert_with(|| Table::new().into());
+            table = inner.as_table_mut().with_context(|| format!("{parent} is not a table"))?;
+        }
+        table.insert(name.clone(), value);
+    }
+    Ok(format!("{HEADER}{}", toml::to_string(&file)?))
+}

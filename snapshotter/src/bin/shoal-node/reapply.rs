@@ -1,0 +1,103 @@
+//! `reapply`: puts Shoal's settings back into files that were generated anew, as at each boot of EKS and GKE.
+//!
+//! The units of containerd and kubelet run it before they start, and ignore its failure. It restarts nothing, and does not make a service
+//! depend on a snapshotter that is down.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::client::Client;
+use crate::containerd::Containerd;
+use crate::journal::{self, Change, Journal, Lock, Reader};
+use crate::kubelet::{self, Kubelet};
+use crate::pulls::config_path::{self, ConfigPath};
+use crate::settings::Stage;
+use crate::{Node, retire, service};
+
+/// For another run, and for the snapshotter. The unit's start has a timeout too.
+const MAX_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(crate) enum Target {
+    Containerd,
+    Kubelet,
+}
+
+pub(crate) async fn run(target: Target) -> Result<()> {
+    let open = || Journal::open(Path::new(journal::DIRECTORY));
+    let journal = open()?;
+    let (reader, is_kept) = match target {
+        Target::Containerd => (Reader::Containerd, journal.kept.containerd.is_some()),
+        Target::Kubelet => (Reader::Kubelet, journal.kept.kubelet.is_some()),
+    };
+    let is_being_changed = [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader));
+    // The run that holds the lock is waiting for this start.
+    if !is_kept || (is_being_changed && Lock::try_take().is_err()) {
+        return Ok(());
+    }
+    let _lock = service::retry(MAX_WAIT, |_| true, async || Lock::try_take()).await?;
+    let mut journal = open()?;
+    let was_pending = journal.is_pending(reader);
+    let outcome = match target {
+        Target::Containerd => containerd(&mut journal).await,
+        Target::Kubelet => kubelet(&mut journal).await,
+    };
+    // The rest of a killed run is for its repetition.
+    if was_pending { outcome } else { journal.settle(reader).and(outcome) }
+}
+
+fn node(journal: &Journal) -> Node {
+    Node { containerd: None, config: journal.kept.config.clone() }
+}
+
+async fn containerd(journal: &mut Journal) -> Result<()> {
+    let Some(service) = journal.kept.containerd.clone() else { return Ok(()) };
+    let containerd = Containerd::of(service, None)?;
+    let dump = containerd.dump()?;
+    if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
+        let changes = ConfigPath::of(Some((&containerd, &dump))).additions(&containerd, &dump)?;
+        journal.pulls.config.retain(|earlier| changes.iter().all(|change| change.path != earlier.path));
+        journal.pulls.config.extend(changes.clone());
+        write(&containerd, journal, &changes)?;
+    }
+    // A file that still has the plugin, or names another snapshotter, was changed on purpose.
+    if journal.kept.has_snapshotter && dump.stage() == Stage::Absent && dump.other_snapshotter().is_none() {
+        let snapshotter = node(journal).snapshotter()?;
+        let client = Client::at(&snapshotter.address).impatient();
+        let answer = service::retry(MAX_WAIT, |_| true, async || client.ping_snapshotter().await).await;
+        answer.context("containerd starts without the snapshotter, which does not answer")?;
+        // A retirement needs the plugin to remove its snapshots.
+        let stage = if retire::is_under_way() { Stage::Registered } else { Stage::Selected };
+        write(&containerd, journal, &containerd.additions(&snapshotter, stage)?)?;
+    }
+    Ok(())
+}
+
+fn write(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> Result<()> {
+    let outcome = journal.apply(Reader::Containerd, changes).and_then(|()| containerd.dump());
+    if outcome.is_err() {
+        journal.roll_back(Reader::Containerd)?;
+    }
+    outcome.map(drop)
+}
+
+async fn kubelet(journal: &mut Journal) -> Result<()> {
+    let Some(kubelet) = journal.kept.kubelet.clone().map(Kubelet::of) else { return Ok(()) };
+    let socket = node(journal).snapshotter()?.address;
+    let changes = kubelet.additions(&socket)?.unwrap_or_default();
+    if changes.is_empty() || retire::is_under_way() {
+        return Ok(());
+    }
+    if !kubelet.has_own_flag() {
+        if kubelet.has_endpoint()? {
+            return Ok(());
+        }
+        let client = Client::at(&socket).impatient();
+        let answer = service::retry(MAX_WAIT, |_| true, async || client.image_directory().await).await;
+        answer.context("kubelet starts without the snapshotter's image service, which does not answer")?;
+    }
+    journal.apply(Reader::Kubelet, &changes)?;
+    kubelet::reload_unit(journal)
+}
