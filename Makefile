@@ -2,19 +2,24 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p shoal-node
-PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
+# Packages are for this machine, or for ARCHITECTURES="amd64 arm64". The programs for this one are always built: they write the man pages.
+MACHINE := $(shell uname -m)
+PACKAGED := $(subst amd64,x86_64,$(subst arm64,aarch64,$(or $(ARCHITECTURES),$(MACHINE))))
+PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
+deb dist image: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
 # Programs written against these crates at this commit must keep compiling.
 RELEASED := a148f01
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients build portable deb dist image demo quick test test-k8s test-all soak bench check clean
+.PHONY: help setup clients build portable deb dist image demo quick test test-k8s test-vm test-all soak bench check clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
 	@echo 'make quick     lints and tests of the crates that differ from the last commit, or from SINCE=COMMIT'
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
+	@echo 'make test-vm   the packages on stock kernels and on arm64, in emulated machines; MACHINES="6.1 arm64" selects'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (hours; ONLY=PART selects)'
@@ -23,6 +28,7 @@ help:
 	@echo 'make deb       Debian package in $(TARGET)/dist'
 	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
 	@echo 'make image     container image for the Helm chart, in $(TARGET)/dist; IMAGE=REGISTRY/shoal:TAG pushes it'
+	@echo '               the last three take ARCHITECTURES="amd64 arm64"'
 
 setup:
 	@tests/setup.sh
@@ -34,16 +40,16 @@ build: setup
 	cargo build --release --locked $(PROGRAMS:%=--bin %)
 
 portable: setup
-	systemd/package/portable.sh $(PROGRAMS)
+	for machine in $(sort $(MACHINE) $(PACKAGED)); do MACHINE=$$machine systemd/package/portable.sh $(PROGRAMS) || exit; done
 
 deb: portable
-	systemd/package/deb.sh $(PORTABLE) $(TARGET)/dist
+	for programs in $(PORTABLE); do systemd/package/deb.sh $$programs $(TARGET)/dist || exit; done
 
 dist: portable
-	systemd/package/tarball.sh $(PORTABLE) $(TARGET)/dist
+	for programs in $(PORTABLE); do systemd/package/tarball.sh $$programs $(TARGET)/dist || exit; done
 
 image: portable
-	systemd/package/image.sh $(PORTABLE) $(TARGET)/dist $(IMAGE)
+	systemd/package/image.sh $(subst $() ,:,$(PORTABLE)) $(TARGET)/dist $(IMAGE)
 
 demo:
 	@echo 'demo: installs the Debian packages that are missing, builds seven programs (on two cores some ten minutes the first time),'
@@ -66,6 +72,9 @@ test: clients
 # Scenes and variables: see the top of the script.
 test-k8s: setup
 	tests/k8s/run.sh $(SCENES)
+
+test-vm:
+	tests/vm/run.sh $(MACHINES)
 
 # Steps and logs: see the top of the script.
 test-all: clients

@@ -3,6 +3,8 @@
 set -euo pipefail
 programs=$(realpath "$1") output=$(realpath -m "$2")
 cd "$(dirname "$0")/../.."
+source systemd/package/programs.sh
+triple=$(machine_of "$programs")-unknown-linux-gnu
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}")/tools
 PATH=$tools/bin:$PATH
 # The system's xz compresses, so an unoptimized build is fast enough. Two installations at once would take each other's program.
@@ -12,7 +14,8 @@ command -v cargo-deb >/dev/null ||
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-systemd/package/stage.sh "$programs" /usr "$work/release"
-mv "$work"/release/share/zsh/{site-functions,vendor-completions}
+systemd/package/stage.sh "$programs" /usr "$work/$triple/release"
+mv "$work/$triple"/release/share/zsh/{site-functions,vendor-completions}
 mkdir -p "$output"
-CARGO_TARGET_DIR=$work cargo-deb --package nydus-package --locked --no-build --no-strip --compress-system --output "$output/" "${@:3}"
+CARGO_TARGET_DIR=$work cargo-deb --package nydus-package --target "$triple" --locked \
+  --no-build --no-strip --compress-system --output "$output/" "${@:3}"

@@ -2,6 +2,7 @@
 # image-root.sh PROGRAMS DIR: collects the files of the container image in DIR.
 #
 # These are the tarball's tree, which the chart copies to each node, and this machine's C library and CAs. There is no shell.
+# For another architecture the C library is Debian 12's.
 set -euo pipefail
 umask 022
 programs=$1 root=$2 here=$(dirname "$0")
@@ -9,10 +10,27 @@ programs=$1 root=$2 here=$(dirname "$0")
 "$here/stage.sh" "$programs" /usr/local "$root/opt/shoal"
 install "$here/install.sh" "$root/opt/shoal/"
 
-libraries=$(ldd "$root"/opt/shoal/bin/* | grep -oP '/\S+(?= \(0x)' | sort -u)
+source "$here/programs.sh"
+if is_native "$programs"; then
+  system=
+  libraries=$(ldd "$root"/opt/shoal/bin/* | grep -oP '/\S+(?= \(0x)' | sort -u)
+else
+  system=$(mktemp -d)
+  trap 'rm -rf "$system"' EXIT
+  "$here/unpack.sh" bookworm "$(architecture_of "$programs")" "$system" libc6 libgcc-s1
+  # The loader's link may be absolute.
+  loader=$(readelf --program-headers "$programs/nydusd" | grep -oP 'interpreter: \K[^]]+')
+  directory=/lib/$(machine_of "$programs")-linux-gnu
+  install -D "$system$directory/${loader##*/}" "$root$loader"
+  libraries=$(readelf --dynamic "$root"/opt/shoal/bin/* | sed -n "s|.*(NEEDED).*\[\(.*\)\]|$directory/\1|p" | sort -u)
+fi
+for file in $libraries; do install -D "$system$file" "$root$file"; done
 libc=$(dirname "$(grep '/libc\.so' <<<"$libraries")")
-# glibc before 2.34 loads these to resolve a name. The licenses come with the libraries.
-for file in $libraries "$libc"/lib{nss_dns,nss_files,resolv}.so.2 /usr/share/doc/{libc6,libgcc-s1,ca-certificates}/copyright; do
+# glibc before 2.34 loads these to resolve a name.
+for file in "$libc"/lib{nss_dns,nss_files,resolv}.so.2; do
+  [ ! -e "$system$file" ] || install -D "$system$file" "$root$file"
+done
+for file in /usr/share/doc/{libc6,libgcc-s1,ca-certificates}/copyright; do
   [ ! -e "$file" ] || install -D "$file" "$root$file"
 done
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"

@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
 # image.sh PROGRAMS OUTPUT [IMAGE]: packs the binaries in PROGRAMS as an OCI archive in OUTPUT, and pushes it to IMAGE.
+# Directories for several architectures, separated by colons, give an index.
 #
 # nydusify pushes, with the credentials of Docker's configuration. TARGET_INSECURE=true accepts any certificate, and plain HTTP.
 set -euo pipefail
-programs=$1 output=$2 image=${3:-} here=$(dirname "$0")
-version=$("$programs/nydus-p2p" --version)
-version=${version##* }
-archive=$(realpath -m "$output/shoal-$version-image-$(uname -m).tar")
-case $(uname -m) in x86_64) architecture=amd64 ;; aarch64) architecture=arm64 ;; *) architecture=$(uname -m) ;; esac
+shopt -s inherit_errexit
+IFS=: read -ra directories <<<"$1"
+output=$2 image=${3:-} here=$(dirname "$0")
+source "$here/programs.sh"
+version=$(version_of "${directories[0]}")
+machines=$(for programs in "${directories[@]}"; do machine_of "$programs"; done | paste -sd-)
+archive=$(realpath -m "$output/shoal-$version-image-$machines.tar")
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -26,18 +29,31 @@ add() {
   mv "$work/$1" "$work/layout/blobs/sha256/$hex"
 }
 
-"$here/image-root.sh" "$programs" "$work/root"
-pack "$work/root" . >"$work/layer.tar"
-layer=$(gzip -n "-${GZIP_LEVEL:-6}" <"$work/layer.tar" | add layer.v1.tar+gzip)
-config=$(add config.v1+json <<EOF
-{"architecture":"$architecture","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:$(digest "$work/layer.tar")"]},
+# add_image PROGRAMS: prints its descriptor.
+add_image() {
+  local platform layer config manifest
+  platform="\"architecture\":\"$(architecture_of "$1")\",\"os\":\"linux\""
+  rm -rf "$work/root"
+  "$here/image-root.sh" "$1" "$work/root" >&2
+  pack "$work/root" . >"$work/layer.tar"
+  layer=$(gzip -n "-${GZIP_LEVEL:-6}" <"$work/layer.tar" | add layer.v1.tar+gzip)
+  # By this PATH the snapshotter knows the image, and never loads it lazily.
+  config=$(add config.v1+json <<EOF
+{$platform,"rootfs":{"type":"layers","diff_ids":["sha256:$(digest "$work/layer.tar")"]},
  "config":{"Env":["PATH=/opt/shoal/bin"],"Cmd":["nydus-p2p"],"Labels":{"org.opencontainers.image.version":"$version"}}}
 EOF
-)
-manifest=$(add manifest.v1+json <<<"{\"schemaVersion\":2,\"mediaType\":\"$type.manifest.v1+json\",\"config\":{$config},\"layers\":[{$layer}]}")
-echo "{\"schemaVersion\":2,\"manifests\":[{$manifest}]}" >"$work/layout/index.json"
+  )
+  manifest=$(add manifest.v1+json <<<"{\"schemaVersion\":2,\"mediaType\":\"$type.manifest.v1+json\",\"config\":{$config},\"layers\":[{$layer}]}")
+  echo "{$manifest,\"platform\":{$platform}}"
+}
+index() { echo "{\"schemaVersion\":2,\"mediaType\":\"$type.index.v1+json\",\"manifests\":[$1]}"; }
+
+top=$(for programs in "${directories[@]}"; do add_image "$programs"; done | paste -sd,)
+[ ${#directories[@]} = 1 ] || top="{$(index "$top" | add index.v1+json)}"
+index "$top" >"$work/layout/index.json"
 echo '{"imageLayoutVersion":"1.0.0"}' >"$work/layout/oci-layout"
 pack "$work/layout" oci-layout index.json blobs >"$archive"
 echo "$archive"
 
-[ -z "$image" ] || "$programs/nydusify" copy --source "file://$archive" --target "$image" --work-dir "$work/copy"
+[ -z "$image" ] ||
+  "$(runnable "${directories[0]}")/nydusify" copy --all-platforms --source "file://$archive" --target "$image" --work-dir "$work/copy"

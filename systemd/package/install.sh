@@ -61,6 +61,9 @@ remove_files() {
   $prefix/lib/shoal/lifecycle stop
   if has systemctl; then systemctl --quiet disable $units; fi
   delete_listed <$manifest
+  sed -n 's|\(\.service\.d\)/.*|\1|p' $manifest | while read -r directory; do
+    [ ! -d "$prefix/$directory" ] || rmdir --ignore-fail-on-non-empty "$prefix/$directory"
+  done
   rm -rf $prefix/lib/shoal $prefix/share/shoal $prefix/share/doc/shoal
   if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 }

@@ -3,11 +3,13 @@
 set -euo pipefail
 umask 022
 programs=$(realpath "$1") prefix=$2 stage=$(realpath -m "$3")
+source "$(dirname "$0")/programs.sh"
+native=$(runnable "$programs")
 cd "$(dirname "$0")/../.."
 
 for program in containerd-nydus-grpc nydusd nydusctl nydusify nydus-image nydus-p2p shoal-node; do
   install -D -t "$stage/bin" "$programs/$program"
-  "$programs/$program" --generate-manual "$stage/share"
+  "$native/$program" --generate-manual "$stage/share"
 done
 install -t "$stage/bin" "$programs/nydus-overlayfs"
 install -m 644 -t "$stage/share/man/man1" systemd/package/nydus-overlayfs.1
@@ -17,6 +19,12 @@ install -D -t "$stage/lib/shoal" systemd/package/lifecycle
 install -D -m 644 -t "$stage/lib/systemd/system" systemd/*.{service,socket,slice}
 install -D -m 644 -t "$stage/lib/tmpfiles.d" systemd/nydus.conf
 sed -i "s|/usr/local|$prefix|g" "$stage"/lib/systemd/system/* "$stage/lib/shoal/lifecycle"
+# Files of the package, so that they also go when an earlier release replaces this one.
+for pair in containerd=containerd {kubelet,k0sworker,k0scontroller}=kubelet; do
+  directory=$stage/lib/systemd/system/${pair%=*}.service.d
+  mkdir "$directory"
+  sed "s|/usr/local|$prefix|; s|@SERVICE@|${pair#*=}|" systemd/reapply.conf >"$directory/zz-shoal.conf"
+done
 
 install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
 # The template may come to hold a credential.

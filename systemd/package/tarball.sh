@@ -2,8 +2,9 @@
 # tarball.sh PROGRAMS OUTPUT: packs the binaries in PROGRAMS, with an install script, as a tarball in OUTPUT.
 set -euo pipefail
 programs=$1 output=$2 here=$(dirname "$0")
-version=$("$programs/nydus-p2p" --version)
-name=shoal-${version##* }-linux-$(uname -m)
+source "$here/programs.sh"
+version=$(version_of "$programs")
+name=shoal-$version-linux-$(machine_of "$programs")
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
