@@ -49,6 +49,8 @@ preheat:
   # A pull Secret in this namespace, and variables such as HF_TOKEN.
   pullSecret: ""
   env: []
+  resources:
+    requests: {cpu: 5m, memory: 16Mi}
 
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
@@ -82,6 +84,11 @@ installer:
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
+# The pods of `helm test` and `helm uninstall`.
+hooks:
+  resources:
+    requests: {cpu: 5m, memory: 16Mi}
+
 mirror:
   # Send containerd's own pulls through the mirror too. Always on without the snapshotter.
   plainImages: false
@@ -104,6 +111,11 @@ affinity: {}
 tolerations:
   - operator: Exists
 priorityClassName: system-node-critical
+# A ResourceQuota for that class, without which GKE creates no pod.
+priorityQuota: true
+# For all pods of the chart.
+podLabels: {}
+podAnnotations: {}
 # Nodes that an upgrade changes at a time.
 maxUnavailable: 10%
 # Seconds that `helm uninstall` and `helm test` wait for the nodes. Helm's own --timeout must be longer.

@@ -87,6 +87,35 @@ fn default_values_grant_no_cluster_rights() -> Result<()> {
 }
 
 #[test]
+fn every_pod_takes_labels_annotations_and_resources() -> Result<()> {
+    if has_helm() {
+        let limits = ["installer", "mirror", "hooks", "preheat"].map(|part| format!("{part}.resources.limits.cpu=77"));
+        let rendered =
+            helm("template", &format!("{EVERYTHING},podLabels.a=LABEL,podAnnotations.b=NOTE,{}", limits.join(",")))?;
+        let count = |text: &str| rendered.matches(text).count();
+        ensure!([count("LABEL"), count("\"NOTE\"")] == [count("hostNetwork: true"); 2], "{rendered}");
+        ensure!(count(r#"{"limits":{"cpu":77},"requests":{"cpu""#) == count("imagePullPolicy:"), "{rendered}");
+    }
+    Ok(())
+}
+
+#[test]
+fn new_key_restarts_all_mirrors() -> Result<()> {
+    if has_helm() {
+        let mirrors = |values| {
+            let rendered = helm("template", values)?;
+            let found = rendered.split("\n---").find(|object| object.contains("command: [nydus-p2p"));
+            found.map(str::to_owned).context("no DaemonSet of mirrors")
+        };
+        for (values, is_same) in [("", false), ("mirror.existingSecret=key", true)] {
+            let first = mirrors(values)?;
+            ensure!((mirrors(values)? == first) == is_same, "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn any_release_name_gives_valid_services() -> Result<()> {
     if has_helm() {
         let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");

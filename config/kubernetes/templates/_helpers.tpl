@@ -4,7 +4,7 @@
 {{ ternary $name (printf "%s-shoal" $name) (contains "shoal" $name) | trunc 50 | trimSuffix "-" }}
 {{- end }}
 
-{{/* The next three take a list: the root, and the component. */}}
+{{/* The next five take a list: the root, and the component. */}}
 {{- define "shoal.selector" -}}
 app.kubernetes.io/name: shoal
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
@@ -21,6 +21,21 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 name: {{ include "shoal.name" (first .) }}-{{ last . }}
 namespace: {{ (first .).Release.Namespace | quote }}
 labels: {{- include "shoal.labels" . | nindent 2 }}
+{{- end }}
+
+{{- define "shoal.podLabels" -}}
+{{ merge (include "shoal.labels" . | fromYaml) ((first .).Values.podLabels | default dict) | toJson }}
+{{- end }}
+
+{{- define "shoal.resources" -}}
+{{- $values := get (first .).Values (last .) | default dict -}}
+{{- /* `helm upgrade --reuse-values` has only the defaults of the earlier chart. */ -}}
+resources: {{ $values.resources | default (first .).Values.installer.resources | toJson }}
+{{- end }}
+
+{{/* Takes a list: the root, and the chart's own annotations. */}}
+{{- define "shoal.podAnnotations" -}}
+{{ merge (last .) ((first .).Values.podAnnotations | default dict) | toJson }}
 {{- end }}
 
 {{- define "shoal.image" -}}
@@ -42,16 +57,27 @@ affinity: {{ toJson .Values.affinity }}
 tolerations: {{ toJson $tolerations }}
 {{- end }}
 
-{{/* A hook runs on any one of these nodes. To tolerate every taint would admit one that is down. */}}
+{{/*
+A hook runs on any one of these nodes that is up, and a node that is down has a NoExecute taint. Kubernetes adds tolerations for those,
+unless the pod has some with their keys: ours match no taint.
+*/}}
 {{- define "shoal.hookPlacement" -}}
 {{- $placement := include "shoal.placement" . | fromYaml }}
 {{- $tolerations := list (dict "key" "node.kubernetes.io/unschedulable" "operator" "Exists") }}
-{{- range $placement.tolerations }}{{ if .key }}{{ $tolerations = append $tolerations . }}{{ end }}{{ end }}
+{{- range $placement.tolerations }}
+  {{- if .key }}
+    {{- $tolerations = append $tolerations . }}
+  {{- else if has (.effect | default "") (list "" "NoSchedule") }}
+    {{- $tolerations = append $tolerations (dict "operator" "Exists" "effect" "NoSchedule") }}
+  {{- end }}
+{{- end }}
+{{- range list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
+  {{- $tolerations = append $tolerations (dict "key" . "operator" "Equal" "value" "never" "effect" "NoExecute") }}
+{{- end }}
 {{- range list "node-role.kubernetes.io/control-plane" "CriticalAddonsOnly" }}
   {{- $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}
 {{- end }}
 {{- set $placement "tolerations" $tolerations | toYaml }}
-serviceAccountName: {{ include "shoal.name" . }}-hooks
 restartPolicy: Never
 {{- end }}
 

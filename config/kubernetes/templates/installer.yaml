@@ -27,9 +27,8 @@ spec:
     rollingUpdate: {maxUnavailable: {{ toJson .Values.maxUnavailable }}}
   template:
     metadata:
-      labels: {{- include "shoal.labels" (list . "node") | nindent 8 }}
-      annotations:
-        checksum/config: {{ sha256sum $config }}
+      labels: {{ include "shoal.podLabels" (list . "node") }}
+      annotations: {{ include "shoal.podAnnotations" (list . (dict "checksum/config" (sha256sum $config))) }}
     spec:
       {{- include "shoal.placement" . | nindent 6 }}
       hostPID: true
@@ -44,6 +43,8 @@ spec:
           env:
             - {name: SHOAL_STATE, value: {{ .Values.state }}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NYDUSCTL_MOUNT_NAMESPACE, value: /proc/1/ns/mnt}
+            - {name: NYDUSCTL_MIRROR_DIR, value: {{ include "shoal.mirrorDirectory" . }}/data}
           {{- if and .Values.snapshotter.enabled (include "shoal.metrics" .) }}
           # The snapshotter's, on the node's network.
           ports:

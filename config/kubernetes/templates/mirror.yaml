@@ -2,12 +2,17 @@
 {{- $name := printf "%s-mirror" (include "shoal.name" .) }}
 {{- $directory := include "shoal.mirrorDirectory" . }}
 {{- $config := mergeOverwrite (include "shoal.mirrorConfig" . | fromYaml) .Values.mirror.config | toPrettyJson }}
+{{- $checksum := print $config (include "shoal.authorities" .) (include "shoal.sourceAuthorities" .) | sha256sum }}
+{{- $annotations := dict "checksum/config" $checksum "kubectl.kubernetes.io/default-container" "mirror" }}
 {{- if not .Values.mirror.existingSecret }}
+{{- $key := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
+{{- $_ := set $annotations "checksum/key" (sha256sum $key) }}
+# Each `helm template` makes a new key, with which all mirrors restart. Set mirror.existingSecret to avoid that.
 apiVersion: v1
 kind: Secret
 metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
 data:
-  cluster.key: {{ lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
+  cluster.key: {{ $key }}
 ---
 {{- end }}
 apiVersion: v1
@@ -40,10 +45,8 @@ spec:
     rollingUpdate: {maxUnavailable: {{ toJson .Values.maxUnavailable }}}
   template:
     metadata:
-      labels: {{- include "shoal.labels" (list . "mirror") | nindent 8 }}
-      annotations:
-        checksum/config: {{ print $config (include "shoal.authorities" .) (include "shoal.sourceAuthorities" .) | sha256sum }}
-        kubectl.kubernetes.io/default-container: mirror
+      labels: {{ include "shoal.podLabels" (list . "mirror") }}
+      annotations: {{ include "shoal.podAnnotations" (list . $annotations) }}
     spec:
       {{- include "shoal.placement" . | nindent 6 }}
       dnsPolicy: ClusterFirstWithHostNet
@@ -78,6 +81,7 @@ spec:
             # The node's CAs, and the image's.
             - {name: SSL_CERT_FILE, value: {{ $directory }}/node-ca.crt}
             - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
+            - {name: NYDUS_P2P_FALLBACK_RESOLV_CONF, value: {{ $directory }}/node-resolv.conf}
             {{- range .Values.mirror.env }}
             - {{ toJson . }}
             {{- end }}

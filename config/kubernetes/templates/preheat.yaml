@@ -7,6 +7,7 @@
 - name: {{ index . 1 }}
   {{- include "shoal.image" $root | nindent 2 }}
   {{- include "shoal.unprivileged" $root | nindent 2 }}
+  {{- include "shoal.resources" (list $root "preheat") | nindent 2 }}
   command: {{ concat $command (last .) | toJson }}
   env: {{ prepend ($root.Values.preheat.env | default list) (dict "name" "DOCKER_CONFIG" "value" "/etc/shoal-pull") | toJson }}
   volumeMounts:
@@ -43,7 +44,8 @@ spec:
     rollingUpdate: {maxUnavailable: 100%}
   template:
     metadata:
-      labels: {{- include "shoal.labels" (list $ "preheat") | nindent 8 }}
+      labels: {{ include "shoal.podLabels" (list $ "preheat") }}
+      annotations: {{ include "shoal.podAnnotations" (list $ dict) }}
     spec:
       {{- omit (include "shoal.placement" $ | fromYaml) "priorityClassName" | toYaml | nindent 6 }}
       {{- include "shoal.preheatVolumes" $ | nindent 6 }}
@@ -56,16 +58,22 @@ spec:
         - name: done
           {{- include "shoal.image" $ | nindent 10 }}
           {{- include "shoal.unprivileged" $ | nindent 10 }}
+          {{- include "shoal.resources" (list $ "preheat") | nindent 10 }}
           command: [shoal-node, pod, pause]
+          env:
+            - {name: NYDUSCTL_MIRROR_DIR, value: {{ include "shoal.mirrorDirectory" $ }}/data}
+          volumeMounts:
+            - {name: cache, mountPath: {{ include "shoal.mirrorDirectory" $ }}, readOnly: true}
 {{- end }}
 {{- range $index, $job := .Values.preheat.jobs }}
 {{- $arguments := list (printf "--nodes=%v" (.nodes | default "all")) }}
 {{- with .zone }}{{ $arguments = append $arguments (printf "--zone=%s" .) }}{{ end }}
 {{- with .platform }}{{ $arguments = append $arguments (printf "--platform=%s" .) }}{{ end }}
 {{- $container := include "shoal.preheatContainer" (list $ "preheat" (concat $arguments (list "--" .name))) }}
-{{- $placement := omit (include "shoal.hookPlacement" $ | fromYaml) "priorityClassName" "serviceAccountName" | toYaml }}
+{{- $placement := omit (include "shoal.hookPlacement" $ | fromYaml) "priorityClassName" | toYaml }}
 {{- /* A Job cannot be changed, so each revision has its own. */}}
-{{- $hash := print $index $container $placement $.Values.preheat.pullSecret $.Release.Revision | sha256sum | trunc 6 }}
+{{- $metadata := print (include "shoal.podLabels" (list $ "preheat-job")) $.Values.podAnnotations }}
+{{- $hash := print $index $metadata $container $placement $.Values.preheat.pullSecret $.Release.Revision | sha256sum | trunc 6 }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -77,7 +85,8 @@ spec:
   backoffLimit: 6
   template:
     metadata:
-      labels: {{- include "shoal.labels" (list $ "preheat-job") | nindent 8 }}
+      labels: {{ include "shoal.podLabels" (list $ "preheat-job") }}
+      annotations: {{ include "shoal.podAnnotations" (list $ dict) }}
     spec:
       {{- $placement | nindent 6 }}
       {{- include "shoal.preheatVolumes" $ | nindent 6 }}

@@ -1,5 +1,6 @@
 {{- $name := include "shoal.name" . }}
-{{- range list "node" "mirror" "hooks" }}
+{{- /* None is named "hooks": a Job that an earlier chart has left would uninstall this release with it. */}}
+{{- range list "node" "mirror" "test" "uninstall" }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -9,10 +10,17 @@ metadata: {{- include "shoal.metadata" (list $ .) | nindent 2 }}
 {{- /* Each grant has an account, rules, and a namespace unless it is for the whole cluster. */}}
 {{- define "shoal.grants" }}
 {{- $name := include "shoal.name" . }}
-hooks:
-  account: hooks
+test:
+  account: test
   namespace: {{ quote .Release.Namespace }}
   rules:
+    - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-node, {{ $name }}-mirror], verbs: [get]}
+    - {apiGroups: [""], resources: [pods], verbs: [list]}
+uninstall:
+  account: uninstall
+  namespace: {{ quote .Release.Namespace }}
+  rules:
+    - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-uninstall], verbs: [get, delete]}
     - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-node], verbs: [get, patch]}
     - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-mirror], verbs: [get, delete]}
     - {apiGroups: [""], resources: [pods], resourceNames: [{{ $name }}-test], verbs: [delete]}

@@ -2,16 +2,19 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "shoal.metadata" (list . "test") | nindent 2 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation
+  name: {{ include "shoal.name" . }}-test
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ include "shoal.podLabels" (list . "test") }}
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  annotations: {{ include "shoal.podAnnotations" (list . $hook) }}
 spec:
   {{- include "shoal.hookPlacement" . | nindent 2 }}
+  serviceAccountName: {{ include "shoal.name" . }}-test
   hostPID: true
   containers:
     - name: test
       {{- include "shoal.image" . | nindent 6 }}
+      {{- include "shoal.resources" (list . "hooks") | nindent 6 }}
       command: [shoal-node, pod, test, {{ include "shoal.name" . }}, --timeout={{ int .Values.hookTimeout }}]
       # doctor looks at the node.
       securityContext: {privileged: true, runAsUser: 0}
