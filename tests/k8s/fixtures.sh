@@ -1,6 +1,6 @@
 # What the scenes of run.sh share: the cluster, its images and pods, and the commands of the manual.
 
-nodes=(n1 n2 n3)
+packaged=(containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node)
 registry=10.88.0.1:5000
 private=10.88.0.1:5001
 
@@ -132,8 +132,9 @@ installed() { is_installed || chart; }
 readers() { installed; [ -n "$(pods_of reader)" ] || { lazy reader 32; deploy reader "$registry/reader:1-nydus" "$reader"; }; }
 
 node_files() {
-  on_all 'find /etc/containerd /etc/kubernetes /etc/systemd/system /usr/local/bin \( -type f -o -type l \) | sort
-    md5sum /etc/containerd/config.toml /etc/kubernetes/kubelet.yaml'
+  on_all 'places=$(ls -d /etc/{containerd,default,k0s,kubernetes,systemd/system} /var/lib/rancher/*/agent/etc 2>/dev/null || true)
+    find $places /usr/local \( -type f -o -type l \) | sort
+    find $places -type f | sort | xargs md5sum'
 }
 leftovers() {
   on_all '{ ps -eo comm; cat /proc/mounts; systemctl list-units --plain; systemctl list-unit-files
@@ -148,15 +149,17 @@ cleaned() {
 }
 uninstalled() { if is_installed; then helm uninstall shoal -n shoal --timeout 10m; fi; cleaned; }
 
+# stripped FROM TO
+stripped() { local name; for name in "${packaged[@]}"; do strip "$1/$name" -o "$2/$name"; done; }
+
 prepare() (
   lab up ${#nodes[@]}
   mkdir "$K8S_STATE"/{work,programs}
   cd "$K8S_STATE/work"
   ln -s "$repository/config" config
   set_password secret
-  for name in containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node; do
-    strip "$SHOAL_PROGRAMS/$name" -o "../programs/$name"
-  done
+  stripped "$SHOAL_PROGRAMS" ../programs
+  echo "$LAYOUTS" >"$K8S_STATE/layouts"
   page start/kubernetes Install 1
   node_files >"$K8S_STATE/prepared"
 )

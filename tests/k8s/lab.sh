@@ -9,6 +9,7 @@
 # Registries (TLS): 10.88.0.1:5000 is open, 10.88.0.1:5001 wants user:secret. Nodes are 10.88.0.11….
 # The lab has no route out and no interface on this machine. Only DNS and the API have service addresses: there is no kube-proxy.
 # CTD=2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
+# LAYOUTS names one for each node: kubeadm (default), or an imitation of eks, gke, aks, k3s, rke2 or k0s.
 # K8S_TOOLS is the directory of the programs (k8s-tools in the target directory), K8S_STATE that of disks and logs (/tmp/shoal-k8s).
 set -euo pipefail
 HERE=$(dirname "$(readlink -f "$0")")
@@ -42,7 +43,7 @@ groups_of() {
 boot() {
   groups_of "$1" >"$STATE/$1.groups"
   setsid nsenter --net="/run/netns/$LAB-$1" "$HERE/lab/node.sh" "$1" >>"$STATE/$1.log" 2>&1 </dev/null & echo $! >"$STATE/$1.pid"
-  await 90 within "$1" systemctl is-active kubelet
+  await 90 within "$1" curl -fs 127.0.0.1:10248/healthz
 }
 power_off() { # With process 1 all others end, and with them their mounts.
   local init; if init=$(init_of "$1"); then kill -9 "$init"; await 60 is_off "$1"; fi
@@ -72,7 +73,7 @@ credentials() ( # One authority, and one certificate for all servers of the cont
   cd "$STATE"; local new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30" i
   $new -subj /CN=lab-ca -keyout ca.key -out ca.crt 2>/dev/null
   $new -subj /CN=lab -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
-    -addext "subjectAltName=IP:$CP,IP:10.96.0.1,DNS:kubernetes.default.svc" 2>/dev/null
+    -addext "subjectAltName=IP:$CP,IP:10.96.0.1,DNS:kubernetes.default.svc,DNS:registry.example" 2>/dev/null
   openssl genrsa -out accounts.key 2048 2>/dev/null
   perl -e 'print "user:", crypt("secret", q($2b$04$) . "." x 22), "\n"' >htpasswd
   kubeconfig admin admin system:masters
@@ -107,5 +108,5 @@ kubectl) kubectl "$@" ;;
 helm) HELM_CACHE_HOME=$STATE/cache HELM_CONFIG_HOME=$STATE/cache within cp "$KUBE/bin/helm" "$@" ;;
 exec) within "$@" ;;
 push) push "$@" ;;
-*) sed -n '2,12s/^# //p' "$0"; exit 2 ;;
+*) sed -n '2,13s/^# //p' "$0"; exit 2 ;;
 esac

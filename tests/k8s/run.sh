@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
 #
-# Without arguments: all scenes of scenes.sh on containerd 2.1, then install, rollout and uninstall on 1.7. Each scene installs the
+# Without arguments: all scenes on containerd 2.1, then install, rollout, uninstall and one_unit on 1.7. Each scene installs the
 # chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
+#   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
 #   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,9 +12,12 @@ repository=$PWD
 export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
 source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
+source tests/k8s/delivery.sh
+source tests/k8s/layouts.sh
 
 all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain preheat rotation
-  providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall)
+  providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall
+  rendered stale_hook dns_down strict_cluster read_only released regenerated flags_only one_unit)
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
@@ -31,7 +35,9 @@ play() {
   local scene status start
   export CTD=$1
   for scene in "${@:2}"; do
-    [ -e "$K8S_STATE/prepared" ] || { lab down; prepare; }
+    export LAYOUTS=${layouts[$scene]:-kubeadm kubeadm kubeadm}
+    mapfile -t nodes < <(seq -f n%g "$(wc -w <<<"$LAYOUTS")")
+    [[ -e $K8S_STATE/prepared && $(<"$K8S_STATE/layouts") = "$LAYOUTS" ]] || { lab down; prepare; }
     start=$SECONDS
     # Not as a condition, in which bash would ignore the scene's failed commands.
     set +e
@@ -50,6 +56,6 @@ else
   play 2.1 "${all[@]}"
   all_blocks_ran || failed=1
   lab down
-  play 1.7 install rollout uninstall
+  play 1.7 install rollout uninstall one_unit
 fi
 exit $failed

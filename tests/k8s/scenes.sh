@@ -393,7 +393,7 @@ scene_node_down() {
   chart --set hookTimeout=60
   trap 'on n3 "systemctl start kubelet"' EXIT
   on n3 'systemctl stop kubelet'
-  await says unreachable kubectl get node n3 -o 'jsonpath={.spec.taints}'
+  await says NoExecute kubectl get node n3 -o 'jsonpath={.spec.taints}'
   not helm uninstall shoal -n shoal
   says 'not ready on: .*n3' kubectl -n shoal logs job/shoal-uninstall
   on n3 'systemctl start kubelet'
@@ -497,6 +497,11 @@ scene_plain() {
   for pod in $(pods_of plain); do intact "$pod"; done
   echo "the registry sent $(egress $name) bytes of an image of 64 MiB and busybox"
   [ "$(egress $name)" -le $((68 << 20)) ]
+  rm -rf own; cp -al ../programs own; rm own/nydus-overlayfs; cat ../programs/nydus-overlayfs base/name >own/nydus-overlayfs
+  GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" own dist "$registry/shoal:$name"
+  pod own n1 "$registry/shoal:$name"
+  await says "shoal:$name.*Shoal's own image" on n1 'journalctl -u nydus-snapshotter'
+  kubectl delete pod own
   kubectl delete deployment plain
   chart
 }
@@ -536,8 +541,11 @@ scene_mirror_only() {
   same "$before" "$(pids containerd kubelet)"
 }
 
+# advice NODE NUMBER: prints that diff of the installer's log.
+advice() { installer_log "$1" | sed -n '/^--- /,/^make these changes/p' | awk -v wanted="$2" '/^--- / { number++ } number == wanted'; }
+
 scene_untouched_containerd() {
-  local before
+  local before round
   uninstalled
   state() { on_all 'find /etc/containerd -type f | sort | xargs md5sum; pidof containerd'; }
   before=$(state)
@@ -547,8 +555,12 @@ scene_untouched_containerd() {
   # The operator applies the changes, on a node that has its images only in overlayfs.
   app local:1 1; once n1 "$registry/local:1"; unpublish local 1
   on n1 'cp /etc/containerd/config.toml /root/before.toml'
-  installer_log n1 | sed -n '/^--- /,/^make these changes/p' | lab exec n1 patch /etc/containerd/config.toml
-  on n1 'grep -q "snapshotter = .nydus" /etc/containerd/config.toml; systemctl restart containerd'
+  for round in 1 2; do
+    await says . advice n1 $round
+    advice n1 $round | lab exec n1 patch /etc/containerd/config.toml
+    on n1 'systemctl restart containerd'
+  done
+  on n1 'grep -q "snapshotter = .nydus" /etc/containerd/config.toml'
   once n1 "$registry/local:1"
   helm uninstall shoal -n shoal --timeout 10m
   on n1 'sed -i "s/snapshotter = .nydus./snapshotter = \"overlayfs\"/" /etc/containerd/config.toml; systemctl restart containerd'

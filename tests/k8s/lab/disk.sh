@@ -6,7 +6,7 @@ mkdir -p "$root"/{dev,proc,sys,run,tmp,root,usr,.usr/{scratch,upper},usr.local/{
 cd "$root"
 ln -s usr/{bin,sbin,lib,lib64} .; ln -s ../run var/run
 cp -a /etc/{passwd,group,nsswitch.conf,ld.so.cache,alternatives,os-release,protocols} etc/
-openssl rand -hex 16 >etc/machine-id; echo "$name" >etc/hostname; echo "127.0.0.1 localhost" >etc/hosts; : >etc/resolv.conf
+openssl rand -hex 16 >etc/machine-id; echo "$name" >etc/hostname; echo "127.0.0.1 localhost" >etc/hosts; echo "nameserver $CP" >etc/resolv.conf
 cp "$STATE/ca.crt" etc/ssl/certs/ca-certificates.crt; cp "$STATE/$name.conf" etc/kubernetes/kubeconfig
 
 cat >etc/cni/net.d/lab.conflist <<E
@@ -63,5 +63,7 @@ printf '[Manager]\nDefaultTimeoutStopSec=15s\n' >../system.conf
 
 cp "$CTD_BIN"/{containerd,containerd-shim-runc-v2,ctr} "$root/usr.local/bin/"
 ln -s "$KUBE"/bin/{runc,kubelet} "$root/usr.local/bin/"
+read -ra layouts <<<"${LAYOUTS:-}"
+cd "$root"; "$(dirname "$0")/layout.sh" "${layouts[$1 - 1]:-kubeadm}"
 mkfs.ext4 -q -m 0 -E lazy_itable_init=1,lazy_journal_init=1 -d "$root" "$STATE/$name.disk" "${DISK:-4G}" >/dev/null
 rm -rf "$root"; mkdir "$root"

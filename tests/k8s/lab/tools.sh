@@ -10,18 +10,9 @@ if [ ! -x "$KUBE/bin/kubelet" ]; then
 fi
 
 for pair in 1.7=trixie 2.1=sid; do
-  root=$K8S_TOOLS/roots/${pair%=*} suite=${pair#*=} apt=$K8S_TOOLS/apt
+  root=$K8S_TOOLS/roots/${pair%=*} suite=${pair#*=}
   [ ! -x "$root/usr/bin/containerd" ] || continue
-  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-  [ -n "$mirror" ] || { echo "apt knows no Debian mirror: run apt-get update" >&2; exit 1; }
-  mkdir -p "$apt"/{lists,cache/archives}/partial "$root"
-  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main" >"$apt/sources.list"
-  options=(-qq -o Dir::Etc::sourcelist="$apt/sources.list" -o Dir::Etc::sourceparts=/dev/null -o Dir::State::lists="$apt/lists"
-    -o Dir::Cache="$apt/cache" -o APT::Sandbox::User=root)
-  apt-get "${options[@]}" update
-  (cd "$apt" && apt-get "${options[@]}" download "containerd/$suite")
-  dpkg -x "$apt"/containerd_*.deb "$root"
-  rm -rf "$apt"
+  "$(dirname "$0")/../../../systemd/package/unpack.sh" "$suite" "$(dpkg --print-architecture)" "$root" containerd
   # sid moves on to later versions.
   "$root/usr/bin/containerd" --version
 done

@@ -1,0 +1,74 @@
+#!/bin/bash
+# layout.sh LAYOUT: turns the files of a node with kubeadm's layout, in the current directory, into an imitation of another.
+# Each follows its original in who writes which file and when, and in which unit runs what.
+set -eu
+units=etc/systemd/system
+
+# starts_kubelet FLAGS: the unit has only a variable, and its command has more than one line.
+starts_kubelet() {
+  mkdir -p etc/default
+  echo "KUBELET_FLAGS=--kubeconfig /etc/kubernetes/kubeconfig $1" >etc/default/kubelet
+  echo 'KUBELET_LABELS=lab=yes,pool=one' >>etc/default/kubelet
+  sed -i /^ExecStart/d $units/kubelet.service
+  cat >>$units/kubelet.service <<'E'
+EnvironmentFile=/etc/default/kubelet
+ExecStart=/usr/local/bin/kubelet \
+  --node-labels="${KUBELET_LABELS}" \
+  $KUBELET_FLAGS
+E
+}
+
+# regenerates AFTER: at each boot a unit writes both files, and then starts both services.
+regenerates() {
+  mkdir -p etc/generator
+  cp etc/containerd/config.toml etc/kubernetes/kubelet.yaml etc/generator/
+  rm $units/lab.target.wants/kubelet.service
+  cat >$units/generator.service <<E
+[Unit]
+After=$1
+[Service]
+Type=oneshot
+ExecStart=cp /etc/generator/config.toml /etc/containerd/
+ExecStart=cp /etc/generator/kubelet.yaml /etc/kubernetes/
+ExecStart=systemctl restart containerd
+ExecStart=systemctl restart kubelet
+E
+  ln -s ../generator.service $units/lab.target.wants/
+}
+
+# one_unit UNIT ARGUMENTS
+one_unit() {
+  rm $units/{,lab.target.wants/}{containerd,kubelet}.service
+  mkdir -p etc/generator
+  mv etc/containerd/config.toml etc/kubernetes/kubelet.yaml etc/generator/
+  install "$(dirname "$0")/distribution.py" usr.local/bin/distribution
+  printf '%s\n' [Unit] StartLimitIntervalSec=0 [Service] Restart=always RestartSec=5 Delegate=yes KillMode=process TasksMax=infinity \
+    "ExecStart=/usr/local/bin/distribution $2" >"$units/$1.service"
+  ln -s "../$1.service" $units/lab.target.wants/
+}
+
+case $1 in
+  kubeadm) ;;
+  eks)
+    sed -i 's|certs.d"|certs.d:/etc/docker/certs.d"|' etc/containerd/config.toml
+    mkdir etc/kubernetes/kubelet.d
+    head -2 etc/kubernetes/kubelet.yaml >etc/kubernetes/kubelet.d/40-generated.conf
+    starts_kubelet '--config /etc/kubernetes/kubelet.yaml --config-dir /etc/kubernetes/kubelet.d'
+    rm $units/lab.target.wants/containerd.service
+    regenerates '' ;;
+  gke)
+    sed -i '/registry\]$/d; /config_path/d' etc/containerd/config.toml
+    starts_kubelet '--config /etc/kubernetes/kubelet.yaml'
+    regenerates containerd.service ;;
+  aks)
+    rm etc/kubernetes/kubelet.yaml
+    starts_kubelet "--cluster-dns=10.96.0.10 --cluster-domain=cluster.local --fail-swap-on=false --oom-score-adj=0 \
+      --feature-gates=KubeletInUserNamespace=true --make-iptables-util-chains=false" ;;
+  k3s)
+    # No process is named kubelet there.
+    mv usr.local/bin/{kubelet,k3s-agent}
+    one_unit k3s-agent k3s ;;
+  rke2) one_unit rke2-agent rke2 ;;
+  k0s) one_unit k0sworker 'k0s --kubelet-extra-args=--max-pods=99\x20--node-labels=lab=yes' ;;
+  *) echo "no layout $1" >&2; exit 1 ;;
+esac

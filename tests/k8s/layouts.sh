@@ -1,0 +1,77 @@
+# The scenes of run.sh for nodes of other kinds. lab/layout.sh has their imitations.
+
+# The nodes of each scene. All others have three with kubeadm's layout.
+declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s')
+
+has_containers() { same "$2" "$(containers_of "$1")"; }
+is_healthy() { kubectl -n shoal exec "$(installer_on "$1")" -- shoal-node pod doctor; }
+
+# serves_private_pods: installs, and runs a private lazy pod on each node before and after its reboot.
+serves_private_pods() {
+  local before node
+  app old:1 1; deploy old "$registry/old:1" "$idle"
+  before=$(containers_of old)
+  chart --set mirror.plainImages=true
+  for node in "${nodes[@]}"; do await says 'the node is set up' installer_log "$node"; done
+  await has_containers old "$before"
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  lazy first 4 "$private"; lazy second 4 "$private"; app plain:1 4
+  for node in "${nodes[@]}"; do
+    pod "first-$node" "$node" "$private/first:1-nydus" 'imagePullSecrets: [{name: pull}]'; started "first-$node"
+    lab reboot "$node"
+  done
+  for node in "${nodes[@]}"; do
+    await intact "first-$node"
+    await says 'the node is set up' installer_log "$node"
+    # The settings were back in time.
+    not says restarting installer_log "$node"
+    once "$node" "$private/second:1-nydus" 'imagePullSecrets: [{name: pull}]'
+    await is_healthy "$node"
+    before=$(metric "$node" served_bytes_total)
+    once "$node" "$registry/plain:1"
+    [ "$(metric "$node" served_bytes_total)" -ge $((before + (4 << 20))) ]
+  done
+  rolled_out
+}
+
+works_without_shoal() { local node; cleaned; for node in "${nodes[@]}"; do once "$node" "$registry/plain:1"; done; }
+
+# A boot writes the files of containerd and kubelet anew, also in the middle of a retirement.
+scene_regenerated() {
+  serves_private_pods
+  helm uninstall shoal -n shoal --timeout 10m
+  lab reboot n1
+  works_without_shoal
+}
+
+# kubelet has no file. A later change of its unit takes effect, although Shoal's drop-in repeats the command.
+scene_flags_only() {
+  serves_private_pods
+  edit_kubelet_unit n1 's|--node-labels|--max-pods=98 &|'
+  await says 'max-pods=98 .*pool=one .*image-service-endpoint' on n1 'pgrep -ax kubelet'
+  edit_kubelet_unit n1 's|--max-pods=98 ||'
+  helm uninstall shoal -n shoal --timeout 10m
+  works_without_shoal
+}
+
+scene_one_unit() {
+  serves_private_pods
+  says 'image-service-endpoint.* --max-pods=99 --node-labels' on n3 'pgrep -ax kubelet'
+  helm uninstall shoal -n shoal --timeout 10m
+  works_without_shoal
+}
+
+# The installer refuses such a node, and its advice works.
+scene_read_only() {
+  uninstalled
+  on n3 'for path in /usr/local /etc; do mount --bind $path $path; mount -o remount,bind,ro $path; done'
+  page start/kubernetes Install 2
+  await says 'left as it is: /usr/local/bin is read-only.*snapshotter.enabled=false' installer_log n3
+  on n3 'test ! -e /var/lib/shoal-chart -a ! -e /var/lib/shoal-node'
+  uninstalled
+  chart --set snapshotter.enabled=false,containerd.configure=false
+  on n3 "curl -fsSI -o /dev/null -H 'Accept: application/vnd.oci.image.manifest.v1+json' '127.0.0.1:4001/v2/busybox/manifests/1?ns=$registry'"
+  says 'MIRROR|mirror' kubectl -n shoal exec "$(installer_on n3)" -- nydusctl cache ls
+  uninstalled
+  on n3 'umount --lazy /usr/local /etc'
+}
