@@ -1,7 +1,16 @@
 //! What `/proc` says about the node's other programs.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+/// containerd's file, below the data directory of k3s and RKE2.
+pub const RANCHER_CONFIG: &str = "agent/etc/containerd/config.toml";
+
+/// Returns that file for a containerd that runs from `data/VERSION/bin` there. k3s hides its arguments.
+pub fn rancher_config(program: &Path) -> Option<PathBuf> {
+    program.ancestors().nth(4).map(|directory| directory.join(RANCHER_CONFIG))
+}
 
 /// Lists the processes of this PID namespace, without those of containers.
 pub fn all() -> io::Result<Vec<i32>> {

@@ -135,7 +135,5 @@ pub(super) fn config_file(arguments: &str, program: &Path) -> PathBuf {
     {
         return path.into();
     }
-    // k3s hides its arguments, and runs from `data/VERSION/bin` in its directory.
-    let of_k3s = program.ancestors().nth(4).filter(|_| program.ends_with("k3s"));
-    of_k3s.map_or(CONFIG.into(), |directory| directory.join("agent/etc/containerd/config.toml"))
+    crate::processes::rancher_config(program).filter(|_| program.ends_with("k3s")).unwrap_or(CONFIG.into())
 }

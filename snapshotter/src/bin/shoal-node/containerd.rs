@@ -1,6 +1,7 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
 pub(crate) mod drop_ins;
+mod template;
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -8,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_snapshotter::config::Config;
+use nydus_snapshotter::processes::{self, RANCHER_CONFIG};
 use toml_edit::Item;
 
 use self::drop_ins::DropIns;
@@ -20,8 +22,7 @@ use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
 use crate::{Node, http};
 
 const CONFIG: &str = "/etc/containerd/config.toml";
-/// Below the data directory of k3s and RKE2.
-const RANCHER_CONFIG: &str = "agent/etc/containerd/config.toml";
+
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The start of a new file. Every containerd from 1.6 on reads this version.
 const EMPTY: &str = "version = 2\n";
@@ -101,9 +102,8 @@ impl Containerd {
         // A file that cannot be read is reported by the step that needs it.
         if self.config.ends_with(RANCHER_CONFIG) && matches!(DropIns::of(self), Ok(None)) {
             return Some(format!(
-                "k3s and RKE2 regenerate {config}, and this one takes no drop-in of Shoal: upgrade to a release that imports \
-                 config-v3.toml.d. Only if you already keep a complete template beside that file, make these changes there \
-                 instead, and restart {}",
+                "k3s and RKE2 regenerate {config} from your template beside it, which has the snapshotter or imports of its own: \
+                 make these changes there, and restart {}",
                 self.service.unit.as_deref().unwrap_or("the distribution")
             ));
         }
@@ -162,7 +162,7 @@ impl Containerd {
         let changes: Vec<_> =
             edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect();
         match DropIns::of(self)? {
-            Some(drop_ins) => Ok(Vec::from_iter(drop_ins.collect(drop_in, &changes)?)),
+            Some(drop_ins) => drop_ins.collect(drop_in, &changes),
             None => Ok(changes),
         }
     }
@@ -171,8 +171,16 @@ impl Containerd {
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
+        if stage == Stage::Absent && self.config.ends_with(RANCHER_CONFIG) {
+            changes.extend(template::removals(self)?);
+        }
+        paths.retain(|path| path.extension() != Some("tmpl".as_ref()));
         if let Some(drop_ins) = DropIns::of(self)? {
             changes.extend(drop_ins.removal(stage)?);
+            // A new template can change the directory that is imported.
+            for left in paths.iter().filter(|path| path.ends_with(drop_ins::SNAPSHOTTER) && !drop_ins.contains(path)) {
+                changes.extend(Change::new(left, journal::read(left)?, None));
+            }
             // The operator may have configured the snapshotter in another.
             let has_snapshotter = |path: &Path| fs::read_to_string(path).is_ok_and(|text| text.contains(NYDUS));
             paths.retain(|path| {
@@ -317,9 +325,8 @@ impl Transaction<'_> {
 
 pub(crate) fn config_file(service: &Service) -> PathBuf {
     service.path_flag(&["config", "c"]).unwrap_or_else(|| match service.distribution() {
-        // k3s hides the arguments of its containerd, which runs from `data/VERSION/bin` in its directory.
         Some(rancher @ (Distribution::K3s | Distribution::Rke2)) => {
-            let own = service.program.ancestors().nth(4).map(|directory| directory.join(RANCHER_CONFIG));
+            let own = processes::rancher_config(&service.program);
             let default = Path::new("/var/lib/rancher").join(rancher.name()).join(RANCHER_CONFIG);
             own.filter(|path| path.exists()).unwrap_or(default)
         }
@@ -328,7 +335,7 @@ pub(crate) fn config_file(service: &Service) -> PathBuf {
 }
 
 fn imports(file: &Document) -> Vec<PathBuf> {
-    let list = file.get(&["imports"]).and_then(Item::as_array);
+    let list = file.get(&["imports"]).or(file.get(&[template::IMPORTS])).and_then(Item::as_array);
     list.into_iter().flatten().filter_map(|path| path.as_str().map(PathBuf::from)).collect()
 }
 

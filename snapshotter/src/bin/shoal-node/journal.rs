@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use nydus_host::{input, private, text};
 use serde::{Deserialize, Serialize};
 
+use crate::pulls::Selection;
 use crate::service::Service;
 
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
@@ -128,6 +129,7 @@ pub(crate) struct Kept {
     pub(crate) containerd: Option<Service>,
     /// containerd gets the snapshotter, and not only the mirror.
     pub(crate) has_snapshotter: bool,
+    pub(crate) pulls: Option<Selection>,
     pub(crate) kubelet: Option<Service>,
     /// The snapshotter's configuration.
     pub(crate) config: PathBuf,

@@ -65,6 +65,8 @@ impl Kubelet {
     pub(crate) fn uses(&self, socket: &Path) -> Result<bool> {
         Ok(match self.service.flag(&[FLAG]) {
             Some(endpoint) => names(endpoint, socket),
+            // No process shows the flags of that one.
+            None if self.service.distribution() == Some(Distribution::K3s) && self.has_own_flag() => true,
             None => self.setting(KEY)?.is_some_and(|(_, value)| names(value.as_str().unwrap_or_default(), socket)),
         })
     }
@@ -93,7 +95,10 @@ impl Kubelet {
         let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
         match (self.service.distribution(), path) {
             (Some(Distribution::K0s), _) => by_flag(unit),
-            (Some(Distribution::K3s | Distribution::Rke2), _) => self.by_drop_in(&endpoint),
+            (Some(Distribution::K3s | Distribution::Rke2), _) => match self.service.path_flag(&["config-dir"]) {
+                Some(directory) => Self::by_drop_in(&directory, &endpoint).map(Some),
+                None => by_flag(unit),
+            },
             (None, Some(path)) if self.knows_key()? => Self::by_edit(path, &endpoint).map(Some),
             (None, _) if unit::passes_flags(unit, &self.service)? => by_flag(unit),
             (None, _) => Ok(None),
@@ -106,10 +111,9 @@ impl Kubelet {
         Ok(service::version(&printed).is_none_or(|version| version >= (1, 27)))
     }
 
-    fn by_drop_in(&self, endpoint: &str) -> Result<Option<Vec<Change>>> {
-        let Some(directory) = self.service.path_flag(&["config-dir"]) else { return Ok(None) };
+    fn by_drop_in(directory: &Path, endpoint: &str) -> Result<Vec<Change>> {
         let path = directory.join(DROP_IN);
-        Ok(Some(Vec::from_iter(Change::new(&path, journal::read(&path)?, Some(edit(EMPTY, Some(endpoint))?)))))
+        Ok(Vec::from_iter(Change::new(&path, journal::read(&path)?, Some(edit(EMPTY, Some(endpoint))?))))
     }
 
     fn by_edit(path: &Path, endpoint: &str) -> Result<Vec<Change>> {
@@ -146,7 +150,8 @@ fn built_in() -> Result<Option<Service>> {
     let Some(sibling) = Service::of_distribution("containerd")? else { return Ok(None) };
     let directory = containerd::config_file(&sibling).parent().map(|own| own.with_file_name("kubelet.conf.d"));
     let flag = directory.filter(|path| path.is_dir()).map(|path| format!("--config-dir={}", path.display()));
-    Ok(flag.map(|flag| Service { args: vec![flag], ..sibling }))
+    let is_known = flag.is_some() || sibling.distribution() == Some(Distribution::K3s);
+    Ok(is_known.then(|| Service { args: Vec::from_iter(flag), ..sibling }))
 }
 
 /// Has systemd read a drop-in that has come or gone.

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
 
 use self::config_path::ConfigPath;
 use crate::Node;
@@ -51,7 +52,7 @@ fn registry_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// The pulls that go through the mirror. The default is none.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Selection {
     pub(crate) all: bool,
     /// Each with the URL that containerd gets for it, if it has no `hosts.toml` yet.
@@ -99,7 +100,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     containerd: Option<&'a Containerd>,
-    is_undo: bool,
+    selection: Selection,
     hosts: Vec<Change>,
     /// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
     hosts_journal: Journal,
@@ -113,15 +114,21 @@ impl<'a> Plan<'a> {
         containerd: Option<(&'a Containerd, &Dump)>,
         journal: &Journal,
     ) -> Result<Self> {
-        let (is_undo, setting) = (selection.is_empty(), ConfigPath::of(containerd));
+        let setting = ConfigPath::of(containerd);
         let config = match containerd {
             None => Vec::new(),
-            Some(_) if is_undo => config_path::removals(&journal.pulls.config)?,
+            Some(_) if selection.is_empty() => config_path::removals(&journal.pulls.config)?,
             Some((containerd, dump)) => setting.additions(containerd, dump)?,
         };
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
         let hosts = folders::changes(&setting.directories(), selection, &mut hosts_journal)?;
-        Ok(Self { containerd: containerd.map(|found| found.0), is_undo, hosts, hosts_journal, config })
+        Ok(Self {
+            containerd: containerd.map(|found| found.0),
+            selection: selection.clone(),
+            hosts,
+            hosts_journal,
+            config,
+        })
     }
 
     /// Makes all changes or none. Returns what the operator has to do, if CRI needs a change that may not be made here.
@@ -136,6 +143,14 @@ impl<'a> Plan<'a> {
         self.hosts_journal.remove_empty_directories()?;
         journal.remove_empty_directories()?;
         self.hosts_journal.settle(Reader::Hosts)?;
+        let kept = Some(self.selection).filter(|selection| !selection.is_empty());
+        if outcome.is_ok() && journal.kept.pulls != kept {
+            journal.kept.pulls = kept;
+            if let Some(containerd) = self.containerd {
+                journal.kept.containerd = Some(containerd.service.clone());
+            }
+            journal.save()?;
+        }
         outcome
     }
 
@@ -153,12 +168,12 @@ impl<'a> Plan<'a> {
         if was_killed || !self.config.is_empty() {
             let check = |dump: &Dump| {
                 ensure!(
-                    self.is_undo || !config_path::is_missing(dump),
+                    self.selection.is_empty() || !config_path::is_missing(dump),
                     "containerd does not take CRI's config_path from its files: set that by hand"
                 );
                 Ok(())
             };
-            let new = self.config.iter().filter(|change| !self.is_undo && !earlier.contains(change));
+            let new = self.config.iter().filter(|change| !self.selection.is_empty() && !earlier.contains(change));
             journal.pulls.config.extend(new.cloned());
             journal.kept.containerd = Some(containerd.service.clone());
             let steps = containerd.transaction(journal, async |edits| {
@@ -168,7 +183,7 @@ impl<'a> Plan<'a> {
             outcome = steps.await;
         }
         let kept = match outcome {
-            Ok(()) if self.is_undo => Vec::new(),
+            Ok(()) if self.selection.is_empty() => Vec::new(),
             Ok(()) => return Ok(None),
             Err(_) => earlier,
         };

@@ -1,18 +1,23 @@
 //! `reapply`: puts Shoal's settings back into files that were generated anew, as at each boot of EKS and GKE.
 //!
-//! The units of containerd and kubelet run it before they start, and ignore its failure. It restarts nothing, and does not make a service
-//! depend on a snapshotter that is down.
+//! The units of containerd and kubelet run it before they start, and ignore its failure. It does not make a service depend on a snapshotter
+//! that is down. k3s and RKE2 write containerd's files only while they start, so there it runs afterwards, and may restart them.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nydus_host::text;
 
 use crate::client::Client;
-use crate::containerd::Containerd;
+use crate::containerd::drop_ins::{self, DropIns};
+use crate::containerd::{Containerd, config_file};
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::pulls::Plan;
 use crate::pulls::config_path::{self, ConfigPath};
+use crate::service::{Distribution, Service};
 use crate::settings::Stage;
 use crate::{Node, retire, service};
 
@@ -54,6 +59,49 @@ fn node(journal: &Journal) -> Node {
 
 async fn containerd(journal: &mut Journal) -> Result<()> {
     let Some(service) = journal.kept.containerd.clone() else { return Ok(()) };
+    match service.distribution() {
+        Some(Distribution::K0s) => before_k0s(journal, &service),
+        Some(Distribution::K3s | Distribution::Rke2) => after_rancher(journal).await,
+        None => before_containerd(journal, service).await,
+    }
+}
+
+/// An upgraded k0s has not unpacked its containerd yet, but tells its version.
+fn before_k0s(journal: &mut Journal, containerd: &Service) -> Result<()> {
+    let Some(k0s) = containerd.unit.as_deref().map(Service::of_unit).transpose()?.flatten() else { return Ok(()) };
+    let parts: serde_json::Value =
+        text::from_json(service::output(Command::new(k0s.program).args(["version", "--json"]))?)?;
+    let (major, _) =
+        parts["containerd"].as_str().and_then(service::version).context("k0s names no version of containerd")?;
+    let changes = drop_ins::for_k0s(&config_file(containerd), major)?;
+    journal.pulls.config.extend(changes.iter().filter(|change| change.path.ends_with(drop_ins::PULLS)).cloned());
+    journal.apply(Reader::Containerd, &changes)
+}
+
+async fn after_rancher(journal: &mut Journal) -> Result<()> {
+    let Some(service) = Service::of_distribution("containerd")? else { return Ok(()) };
+    let containerd = Containerd::of(service, None)?;
+    if let Some(drop_ins) = DropIns::of(&containerd)?
+        && let Some(change) = drop_ins.renewal(&containerd)?
+        && let Some(unit) = &containerd.service.unit
+    {
+        write(&containerd, journal, &[change])?;
+        // The restart ends this process, and runs another.
+        journal.settle(Reader::Containerd)?;
+        say!("restarting {unit}, because Shoal's copy of CRI's settings was out of date");
+        return service::systemctl(&["restart", "--no-block", unit]).map(drop);
+    }
+    hosts(&containerd, journal).await
+}
+
+async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
+    let Some(selection) = journal.kept.pulls.clone() else { return Ok(()) };
+    let plan = Plan::new(&selection, Some((containerd, &containerd.dump()?)), journal)?;
+    plan.apply(journal, false).await?.inspect(|step| say!("{step}"));
+    Ok(())
+}
+
+async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
     let dump = containerd.dump()?;
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
@@ -72,7 +120,7 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
         let stage = if retire::is_under_way() { Stage::Registered } else { Stage::Selected };
         write(&containerd, journal, &containerd.additions(&snapshotter, stage)?)?;
     }
-    Ok(())
+    hosts(&containerd, journal).await
 }
 
 fn write(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> Result<()> {

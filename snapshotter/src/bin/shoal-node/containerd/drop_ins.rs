@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use toml::{Table, Value};
 
-use super::{Containerd, RANCHER_CONFIG, imports, load};
+use super::{Containerd, RANCHER_CONFIG, imports, load, template};
 use crate::journal::{self, Change};
 use crate::settings::{self, Dump, Stage};
 
@@ -17,6 +17,7 @@ pub(super) const SNAPSHOTTER: &str = "zz-shoal.toml";
 pub(crate) const PULLS: &str = "zz-shoal-pulls.toml";
 const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
 const K0S_HEADER: &str = "# k0s_managed=true";
+const K0S_DIRECTORY: &str = "containerd.d";
 
 /// The values of a file, each by its whole key.
 type Values = BTreeMap<Vec<String>, Value>;
@@ -38,23 +39,36 @@ pub(crate) struct DropIns {
     merge: Merge,
     /// Of the main file. containerd 2.1 migrates all files by the version of the last.
     version: i64,
+    /// The template of k3s or RKE2, if only our line in it makes them import the directory.
+    template: Option<PathBuf>,
+    is_imported: bool,
 }
 
 impl DropIns {
-    /// Returns `None` if the main file is the operator's, imports no directory, or has the snapshotter from a template.
+    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
         let (text, main) = load(&containerd.config)?;
         let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
-        let (directory, on_1_x) = if text.is_some_and(|text| text.starts_with(K0S_HEADER)) {
-            (Some("containerd.d".into()), Merge::ByDistribution)
-        } else if containerd.config.ends_with(RANCHER_CONFIG) && main.get(settings::PLUGIN).is_none() {
-            let pattern = imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml"));
-            (pattern.as_deref().and_then(Path::parent).map(Path::to_owned), Merge::Never)
-        } else {
+        let merge = |on_1_x| if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
+        if text.is_some_and(|text| text.starts_with(K0S_HEADER)) {
+            let directory = containerd.config.with_file_name(K0S_DIRECTORY);
+            return Ok(Some(Self {
+                directory,
+                merge: merge(Merge::ByDistribution),
+                version,
+                template: None,
+                is_imported: true,
+            }));
+        }
+        if !containerd.config.ends_with(RANCHER_CONFIG) || main.get(settings::PLUGIN).is_some() {
             return Ok(None);
-        };
-        let merge = if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
-        Ok(directory.map(|directory| Self { directory: containerd.config.with_file_name(directory), merge, version }))
+        }
+        let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
+        let pattern = imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml"));
+        let imported = pattern.as_deref().and_then(Path::parent).map(|path| containerd.config.with_file_name(path));
+        let directory = template.as_deref().map(template::directory).or(imported.clone());
+        let is_imported = directory == imported;
+        Ok(directory.map(|directory| Self { directory, merge: merge(Merge::Never), version, template, is_imported }))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -67,14 +81,20 @@ impl DropIns {
 
     /// Whether `containerd config dump` shows a change only after the distribution's restart.
     pub(super) fn need_restart(&self) -> bool {
-        self.merge == Merge::ByDistribution
+        self.merge == Merge::ByDistribution || !self.is_imported
     }
 
-    /// Returns the change of one drop-in that has the effect of `edits`.
-    pub(super) fn collect(&self, name: &str, edits: &[Change]) -> Result<Option<Change>> {
+    /// Returns the changes by which one drop-in has the effect of `edits`.
+    pub(super) fn collect(&self, name: &str, edits: &[Change]) -> Result<Vec<Change>> {
         if edits.is_empty() {
-            return Ok(None);
+            return Ok(Vec::new());
         }
+        // The import and the copy of CRI's section go with the snapshotter.
+        ensure!(
+            name == SNAPSHOTTER || (self.template.is_none() && self.merge != Merge::Never),
+            "the generated file lacks CRI's config_path: set it in the template beside {}",
+            self.directory.display()
+        );
         let path = self.path(name);
         let before = journal::read(&path)?;
         let mut own = values(before.as_deref())?;
@@ -88,7 +108,25 @@ impl DropIns {
                 own.extend(new.clone().into_iter().filter(|(key, _)| key.starts_with(needed)));
             }
         }
-        Ok(Change::new(&path, before, Some(print(own)?)))
+        let import = self.template.as_deref().map(template::addition).transpose()?.flatten();
+        Ok(Change::new(&path, before, Some(print(own)?)).into_iter().chain(import).collect())
+    }
+
+    /// Returns the change after which the snapshotter's drop-in hides nothing that the other files say now.
+    pub(crate) fn renewal(&self, containerd: &Containerd) -> Result<Option<Change>> {
+        let path = self.path(SNAPSHOTTER);
+        let Some(before) = journal::read(&path)? else { return Ok(None) };
+        let mut own = values(Some(&before))?;
+        own.retain(|key, _| key[0] == "version" || settings::is_own_key(key));
+        let mut hidden = Values::new();
+        if self.merge == Merge::Never {
+            for earlier in containerd.files()?.iter().take_while(|file| **file != path) {
+                let found = values(journal::read(earlier)?.as_deref())?;
+                hidden.retain(|key, _| !has_section_of(&found, key));
+                hidden.extend(found.into_iter().filter(|(key, _)| has_section_of(&own, key)));
+            }
+        }
+        Ok(Change::new(&path, Some(before), Some(print(hidden.into_iter().chain(own).collect())?)))
     }
 
     /// Returns the change of the snapshotter's drop-in that leads back to `stage`.
@@ -100,6 +138,41 @@ impl DropIns {
         let after = (stage != Stage::Absent).then(|| print(own)).transpose()?;
         Ok(Change::new(&path, Some(before), after))
     }
+}
+
+/// Whether `file` has the section of the plugin to which `key` belongs.
+fn has_section_of(file: &Values, key: &[String]) -> bool {
+    key[0] == "plugins" && file.keys().any(|other| other.get(..2) == key.get(..2))
+}
+
+/// Returns the changes that rewrite our drop-ins for a k0s with containerd `major`.x. It does not start with those for another.
+pub(crate) fn for_k0s(config: &Path, major: u32) -> Result<Vec<Change>> {
+    let version = Value::from(if major == 1 { 2 } else { 3 });
+    let mut changes = Vec::new();
+    for path in [PULLS, SNAPSHOTTER].map(|name| config.with_file_name(K0S_DIRECTORY).join(name)) {
+        let Some(before) = journal::read(&path)? else { continue };
+        let mut own = values(Some(&before))?;
+        if own.insert(vec!["version".to_owned()], version.clone()).as_ref() != Some(&version) {
+            let moved = own.into_iter().map(|(key, value)| (key_for(major, &key), value));
+            changes.extend(Change::new(&path, Some(before), Some(print(moved.collect())?)));
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns where containerd `major`.x has one of the settings that we write.
+fn key_for(major: u32, key: &[String]) -> Vec<String> {
+    const OLD: &str = "io.containerd.grpc.v1.cri";
+    const NEW: &str = "io.containerd.cri.v1.images";
+    let key: Vec<&str> = key.iter().map(String::as_str).collect();
+    let moved = match (major, &key[..]) {
+        (1, ["plugins", NEW, name]) => vec!["plugins", OLD, "containerd", name],
+        (1, ["plugins", NEW, "registry", name]) => vec!["plugins", OLD, "registry", name],
+        (2.., ["plugins", OLD, "containerd", name]) => vec!["plugins", NEW, name],
+        (2.., ["plugins", OLD, "registry", name]) => vec!["plugins", NEW, "registry", name],
+        _ => key,
+    };
+    moved.into_iter().map(str::to_owned).collect()
 }
 
 /// Fails if two dumps differ in anything but the snapshotter's settings. Names no value, because some are passwords.

@@ -283,13 +283,82 @@ fn list_of_directories_avoids_the_transfer_service() {
     }
 }
 
+impl Fixture {
+    /// Writes the main file as k3s does at its start.
+    fn generate(&self, base: &str) {
+        let template = journal::read(&template::path(&self.containerd)).expect("read").unwrap_or(base.to_owned());
+        let text = template.replace("{{ template \"base\" . }}", base);
+        let lines: Vec<&str> = text.lines().filter_map(|line| line.split("{{/*").next()).collect();
+        self.write(RANCHER_CONFIG, &lines.join("\n"));
+    }
+
+    fn renew(&mut self) -> bool {
+        let drop_ins = DropIns::of(&self.containerd).expect("read").expect("generated");
+        let change = drop_ins.renewal(&self.containerd).expect("planned");
+        self.journal.apply(Reader::Containerd, change.as_slice()).expect("written");
+        change.is_some()
+    }
+}
+
 #[test]
-fn generated_file_without_imports_is_refused() {
-    for Fixture { containerd, directory, .. } in all() {
-        let config = directory.path().join(RANCHER_CONFIG);
-        let step = Containerd { config, version: (2, 0), ..containerd.clone() }.manual_step().expect("a step");
-        assert!(step.contains("upgrade to a release that imports"), "{step}");
-        assert!(Containerd { version: (1, 5), ..containerd }.check_version().is_err());
+fn template_imports_the_drop_in_through_an_upgrade() {
+    for own in [None, Some("{{ template \"base\" . }}\n[debug]\nlevel = 'warn'\n")] {
+        for mut node in all() {
+            node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+            let path = template::path(&node.containerd);
+            own.inspect(|_| journal::replace(&path, own, 0o644).expect("written"));
+            node.generate(DISCARDING);
+            let before = node.containerd.dump().expect("accepted");
+            let changes = node.containerd.additions(&node.snapshotter, Stage::Registered).expect("planned");
+            node.journal.apply(Reader::Containerd, &changes).expect("written");
+            node.generate(DISCARDING);
+            drop_ins::check_other_settings(&before, &node.install()).expect("nothing else changes");
+            assert!(!node.renew());
+
+            let later = DISCARDING.replace("/usr/lib/cni", "/later");
+            node.generate(&format!("imports = ['{}/*.toml']\n{later}", template::directory(&path).display()));
+            assert_eq!(node.renew(), node.containerd.version.0 == 1);
+            let dump = node.containerd.dump().expect("accepted");
+            assert!(dump.0.text().contains("/later") && dump.stage() == Stage::Selected);
+            assert!(!node.renew());
+            node.retire();
+            assert_eq!(journal::read(&path).expect("read").as_deref(), own);
+        }
+    }
+}
+
+#[test]
+fn template_with_other_imports_is_left_to_the_operator() {
+    for mut node in all() {
+        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        node.generate("imports = ['one.toml']");
+        assert!(node.containerd.manual_step().expect("a step").contains("imports of its own"));
+        assert!(Containerd { version: (1, 5), ..node.containerd }.check_version().is_err());
+    }
+}
+
+#[test]
+fn drop_ins_of_k0s_follow_its_containerd() {
+    for mut node in all() {
+        let major = node.containerd.version.0;
+        let version = if major == 1 { 2 } else { 3 };
+        let pattern = node.directory.path().join("containerd.d/*.toml");
+        node.write("config.toml", &format!("# k0s_managed=true\nversion = {version}\nimports = [{pattern:?}]\n"));
+        node.set_config_path().expect("planned");
+        node.install();
+        for next in [3 - major, major] {
+            let changes = drop_ins::for_k0s(&node.containerd.config, next).expect("planned");
+            assert_eq!(changes.len(), 2);
+            for text in changes.iter().flat_map(|change| &change.after) {
+                assert_eq!(text.contains("grpc.v1.cri"), next == 1, "{text}");
+            }
+            node.journal.apply(Reader::Containerd, &changes).expect("written");
+        }
+        assert_eq!(drop_ins::for_k0s(&node.containerd.config, major).expect("planned"), []);
+        assert_eq!(
+            node.containerd.dump().expect("accepted").missing(&node.snapshotter.address, Stage::Selected),
+            [""; 0]
+        );
     }
 }
 

@@ -58,7 +58,10 @@ fn with_flag(command: &str, distribution: Option<Distribution>, endpoint: &str) 
             format!(r"{head}{K0S_FLAG}{separator}{flag}\x20{tail}")
         }
         (Some(Distribution::K0s), None) => format!("{command} {K0S_FLAG}={flag}"),
-        _ => format!("{command} {flag}"),
+        (Some(Distribution::K3s | Distribution::Rke2), _) => {
+            format!("{command} --kubelet-arg={}", flag.trim_start_matches('-'))
+        }
+        (None, _) => format!("{command} {flag}"),
     }
 }
 

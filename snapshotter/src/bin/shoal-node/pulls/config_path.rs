@@ -94,7 +94,8 @@ impl ConfigPath {
         }
         // k0s restarts containerd for any drop-in, and this key is not worth that.
         if version > 1 && dump.0.string(TRANSFER) == Some("") && DropIns::of(containerd)?.is_none() {
-            let (index, first) = (owner(files, TRANSFER).unwrap_or(0), &self.directories()[0]);
+            let index = owner(files, TRANSFER).unwrap_or(0);
+            let first = &self.directories()[0];
             files[index].set(TRANSFER, (&*first.to_string_lossy()).into())?;
         }
         Ok(())
