@@ -134,13 +134,14 @@ scene_wrong_values() {
     helm rollback shoal -n shoal
     rolled_out
   done
-  # The rollback ends n1's installer while the wrong configuration is in place: its start is held back until then.
+  # n1's installer is killed while the wrong configuration is in place: its start is held back until then.
   on n1 'touch /run/held; mkdir /run/systemd/system/nydus-snapshotter.service.d; cd /run/systemd/system/nydus-snapshotter.service.d
     printf "[Service]\nExecStartPre=/bin/sh -c \"while test -e /run/held; do sleep 0.2; done\"\n" >held.conf'
   helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set "maxUnavailable=100%,snapshotter.config.${value%:*}" >/dev/null
   await on n1 'grep -q 192.0.2.1 /etc/nydus/config.toml'
+  on n1 'kill -KILL "$(pgrep -xf "shoal-node pod installer")"'
+  kubectl -n shoal delete --force --grace-period=0 "$(installer_on n1)"
   helm rollback shoal -n shoal
-  await says 'finishing the installation' installer_log n1
   on n1 'rm -r /run/held /run/systemd/system/nydus-snapshotter.service.d'
   rolled_out
   same "$before" "$(containers_of reader)"

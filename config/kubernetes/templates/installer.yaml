@@ -32,8 +32,6 @@ spec:
     spec:
       {{- include "shoal.placement" . | nindent 6 }}
       hostPID: true
-      # The pod ends at once, unless it has to finish or take back an installation.
-      terminationGracePeriodSeconds: 300
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: {{ or .Values.startupTaint (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
       containers:

@@ -1,6 +1,7 @@
 //! What the pods of the Helm chart run.
 
 mod api;
+mod deployment;
 mod files;
 mod hooks;
 mod host;
@@ -31,6 +32,8 @@ pub(crate) enum Command {
         #[arg(long, env = "SHOAL_STATE")]
         state: State,
     },
+    /// Install the files that an installer has left on the node; run there by its unit
+    Deploy,
     /// Succeed if the installer of this pod is ready
     Ready,
     /// Write the mirror's configuration, once the installer has made its directory
@@ -62,6 +65,7 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
     let work = async {
         match command {
             Command::Installer { node, state } => installer::run(Settings::load()?, &node, state).await,
+            Command::Deploy => deployment::run(),
             Command::Pause => std::future::pending().await,
             Command::Ready => installer::ready(),
             Command::Mirror(options) => mirror::configure(&options).await,
@@ -78,7 +82,6 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
     tokio::select! {
         result = work => result,
         _ = terminate.recv() => {
-            package::stop().await;
             if is_pause { Ok(()) } else { bail!("stopped by SIGTERM") }
         }
     }

@@ -6,40 +6,30 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use nydus_host::text;
 use nydus_snapshotter::cli::Cli;
 use nydus_snapshotter::config::Settings;
 use nydusd::config::Template;
 use serde_json::Value;
-use tokio::sync::{Mutex, MutexGuard};
 
+use super::deployment::{self, Configuration};
 use super::files;
 use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
 use crate::containerd::SOCKET;
 use crate::document::Document;
-use crate::install::{IMAGE_SERVICE, NO_CHANGE, SNAPSHOTTER_UNIT};
+use crate::install::{IMAGE_SERVICE, NO_CHANGE};
 use crate::providers::ProviderPaths;
 use crate::settings::{Dump, Stage};
 use crate::{journal, service};
 
-/// The tarball's tree in the pod's image.
-const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
-const CONFIGURATION: &str = "/etc/nydus";
+pub(super) const CONFIGURATION: &str = "/etc/nydus";
 /// Begins each TOML file, and tells the chart's installation from one by hand.
 pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its values, not this file.\n";
-/// The configuration that was last installed. It is missing while an installation is under way, and `purge` deletes it.
-const INSTALLED: &str = "/etc/nydus/chart.json";
+
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const CACHES: Directories = Directories("nydusd-directories");
-
-/// Held while the node may be without a working snapshotter, and so could start no pod to repair that.
-static DEPLOYMENT: Mutex<()> = Mutex::const_new(());
-
-/// The text of each file.
-type Configuration = BTreeMap<String, String>;
 
 pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
     ensure!(
@@ -49,7 +39,6 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     );
     host::await_earlier_step()?;
     let root = own_root(containerd)?;
-    let tree = host::state("package");
     let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
     // `install` would add these too, but an upgraded snapshotter must not run without them until then.
     if let Some(text) = configuration.get_mut("config.toml") {
@@ -64,34 +53,10 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         *text = file.text();
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
-    let is_current = files::is_copy(Path::new(IMAGE_TREE), &tree)?
-        && files::holds(Path::new(INSTALLED), &serde_json::to_vec(&configuration)?);
-    let before = host::state("before");
-    let deployment = DEPLOYMENT.blocking_lock();
-    if !is_current && let Ok(installed) = fs::read(INSTALLED) {
-        files::remove(&before)?;
-        files::copy(&tree, &before.join("package"))?;
-        files::write(&before.join("chart.json"), &installed, 0o600)?;
-        files::remove(Path::new(INSTALLED))?;
-    }
     let directories = [snapshotter.cache_directory.as_deref(), root.as_deref().map(Path::new)];
     directories.into_iter().flatten().try_for_each(|directory| CACHES.add(directory))?;
-    deploy(Path::new(IMAGE_TREE), &configuration).or_else(|error| restore(&before, error))?;
-    files::remove(&before)?;
-    drop(deployment);
+    deployment::request(&configuration)?;
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
-}
-
-/// Waits until an installation has succeeded or was taken back, and lets no other begin.
-pub(super) async fn stop() {
-    let last: MutexGuard<'_, ()> = match DEPLOYMENT.try_lock() {
-        Ok(last) => last,
-        Err(_) => {
-            say!("finishing the installation before this pod ends");
-            DEPLOYMENT.lock().await
-        }
-    };
-    std::mem::forget(last);
 }
 
 /// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk; and it never moves.
@@ -151,37 +116,6 @@ fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
     files::remove(draft).and(loaded)
 }
 
-/// Makes the node run the programs of `source` with this configuration, unless it does.
-fn deploy(source: &Path, configuration: &Configuration) -> Result<()> {
-    let tree = host::state("package");
-    if !files::is_copy(source, &tree)? {
-        files::remove(Path::new(INSTALLED))?;
-        files::copy(source, &tree)?;
-    }
-    host::step(&tree.join("bin/shoal-node"), &["retire".into(), "--cancel".into()])?;
-    let wanted = serde_json::to_vec(configuration)?;
-    if !files::holds(Path::new(INSTALLED), &wanted) || !Path::new(PROGRAM).exists() {
-        files::remove(Path::new(INSTALLED))?;
-        for (name, content) in configuration {
-            files::write(&Path::new(CONFIGURATION).join(name), content.as_bytes(), 0o600)?;
-        }
-        host::step(&tree.join("install.sh"), &["install".into(), "--no-mirror".into()])?;
-        nix::unistd::sync();
-        files::write(Path::new(INSTALLED), &wanted, 0o600)?;
-    }
-    Ok(())
-}
-
-/// Returns to the installation in `before`, if there is one, and then fails with `error`. Without its snapshotter the node would start
-/// no pod, not even the installer of a rollback.
-fn restore(before: &Path, error: anyhow::Error) -> Result<()> {
-    host::print_log(SNAPSHOTTER_UNIT);
-    let Ok(configuration) = fs::read(before.join("chart.json")) else { return Err(error) };
-    say!("{}; returning to the earlier programs and configuration", text::report(&*error));
-    deploy(&before.join("package"), &serde_json::from_slice(&configuration)?)?;
-    Err(error.context("the node runs its earlier programs and configuration again"))
-}
-
 /// Retires the chart's installation, if there is one. `last` is deleted with it, or at once without one.
 pub(super) fn retire(containerd: &Containerd, last: PathBuf) -> Result<()> {
     let directories = CACHES.list()?.into_iter().chain([last]);
@@ -226,6 +160,7 @@ fn render(files: &BTreeMap<String, Value>, node: &str, root: Option<&str>) -> Re
 
 #[cfg(test)]
 mod tests {
+    use nydus_host::text;
     use serde_json::json;
 
     use super::*;
