@@ -90,6 +90,8 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
   seccompProfile: {type: RuntimeDefault}
+  # The level of the mirror's directory. Runtimes pick two categories for a pod, so no other gets these by chance.
+  seLinuxOptions: {level: "s0:c400,c401,c411"}
 {{- end }}
 
 {{/* These three are empty for false. */}}

@@ -69,6 +69,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         anyhow::bail!("the other checks would only repeat that");
     }
     host::kernel(found, "/".as_ref());
+    host::selinux(found);
     count += found.print("kernel");
 
     let settings = found.check(node.settings(), format!("correct {}, or install Shoal again", node.config.display()));

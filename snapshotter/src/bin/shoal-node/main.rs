@@ -27,6 +27,7 @@ mod pulls;
 mod purge;
 mod reapply;
 mod retire;
+mod selinux;
 mod service;
 mod settings;
 

@@ -15,6 +15,7 @@ use nydus_snapshotter::daemons::template;
 use nydusd::config::Template;
 
 use super::Findings;
+use crate::selinux;
 
 /// kubelet evicts pods when less of the image file system is free, in percent.
 const EVICTION: u64 = 15;
@@ -26,6 +27,17 @@ pub(super) fn kernel(found: &mut Findings, root: &Path) {
     let known = fs::read_to_string(root.join("proc/filesystems")).unwrap_or_default();
     if !known.split_whitespace().any(|name| name == "overlay") {
         found.problem("overlayfs is not loaded", "run `modprobe overlay`, and add overlay to /etc/modules-load.d");
+    }
+}
+
+pub(super) fn selinux(found: &mut Findings) {
+    if !selinux::is_enforcing() {
+        return;
+    }
+    found.note("SELinux enforces, and has denied Shoal nothing in the last ten minutes");
+    for denial in found.check(selinux::denials(), "look for denials with `ausearch -m avc`").unwrap_or_default() {
+        let fix = "`ausearch -m avc -ts recent | audit2why` names the label, boolean or rule that is missing";
+        found.problem(format!("SELinux: {denial}"), fix);
     }
 }
 

@@ -26,6 +26,15 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     replace().with_context(|| format!("writing {}", path.display()))
 }
 
+/// Replaces a file, which may be a running program.
+pub(super) fn copy_file(source: &Path, path: &Path) -> Result<()> {
+    let draft = path.with_extension("new");
+    fs::copy(source, &draft)
+        .and_then(|_| File::open(&draft)?.sync_all())
+        .and_then(|()| fs::rename(&draft, path))
+        .with_context(|| format!("writing {}", path.display()))
+}
+
 pub(super) fn holds(path: &Path, content: &[u8]) -> bool {
     fs::read(path).is_ok_and(|found| found == content)
 }

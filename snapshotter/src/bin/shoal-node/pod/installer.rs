@@ -9,8 +9,8 @@ use nydus_host::text;
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, mirror, package, pulls, requirements};
-use crate::purge;
 use crate::settings::Stage;
+use crate::{purge, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
@@ -70,6 +70,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
         let problem = outcome
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)
+            .and(label(&settings).await)
             .err()
             .map(|error| text::report(&*error));
         if problem != reported {
@@ -89,10 +90,11 @@ fn set_up(settings: &Settings, node: &str) -> Result<()> {
     };
     set_pulls();
     match &settings.snapshotter {
-        Some(snapshotter) => package::install(snapshotter, &settings.containerd, node),
+        Some(snapshotter) => package::install(snapshotter, &settings.containerd, node)?,
         // Without the snapshotter's settings, CRI may pull in another way.
-        None => package::retire(&settings.containerd, host::state("package")).map(|()| set_pulls()),
+        None => package::retire(&settings.containerd, host::state("package")).map(|()| set_pulls())?,
     }
+    pulls::set_boot_hook(settings.snapshotter.is_none())
 }
 
 /// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the node.
@@ -115,6 +117,12 @@ async fn provide(settings: &Settings) -> Result<()> {
         mirror::prepare(&directory)
     })
     .await
+}
+
+/// A failure only gets reported: where the policy has no such label, pods are not confined either.
+async fn label(settings: &Settings) -> Result<()> {
+    let directory = settings.mirror_directory.clone();
+    host::enter(move || selinux::label_for_pods(&directory)).await
 }
 
 async fn check(settings: &Settings) -> Result<()> {

@@ -1,13 +1,14 @@
 //! containerd's pulls through the mirror, from a pod. The node may have no `shoal-node`, so this process does the work.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 
-use super::files;
 use super::settings::Containerd;
+use super::{files, host, requirements};
 use crate::journal::{self, Journal, Lock};
 use crate::pulls::{Plan, Selection};
+use crate::{purge, service};
 
 /// Fails if CRI is known not to read the files. Runs on the node.
 pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> {
@@ -22,7 +23,29 @@ pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> 
 /// Restores containerd's files, and deletes the journal unless a snapshotter needs it. Runs on the node.
 pub(super) fn remove(containerd: &Containerd) -> Result<()> {
     set(&Selection::default(), containerd)?;
+    set_boot_hook(false)?;
     if Path::new("/etc/nydus/config.toml").exists() { Ok(()) } else { files::remove(Path::new(journal::DIRECTORY)) }
+}
+
+/// Has containerd's unit run `reapply` on a node without the package, while its configuration has an edit of ours. Runs on the node.
+pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
+    let journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let Some(unit) = journal.kept.containerd.and_then(|service| service.unit) else { return Ok(()) };
+    let directory = PathBuf::from(format!("/etc/systemd/system/{unit}.d"));
+    let hook = directory.join("zz-shoal-pulls.conf");
+    let program = host::state("shoal-node");
+    if is_wanted && !journal.pulls.config.is_empty() && requirements::check().is_ok() {
+        files::copy_file(Path::new("/proc/self/exe"), &program)?;
+        let text = format!("[Service]\nExecStartPre=-{} reapply containerd\n", program.display());
+        files::write(&hook, text.as_bytes(), 0o644)?;
+    } else if hook.exists() {
+        files::remove(&program)?;
+        files::remove(&hook)?;
+        purge::remove_if_empty(&directory)?;
+    } else {
+        return Ok(());
+    }
+    service::systemctl(&["daemon-reload"]).map(drop)
 }
 
 fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String>> {

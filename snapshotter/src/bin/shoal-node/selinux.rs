@@ -1,0 +1,95 @@
+//! What SELinux has denied, and the label that pods need on a directory of the node.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, ErrorKind};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, Result};
+
+use crate::service;
+
+const ENFORCE: &str = "/sys/fs/selinux/enforce";
+const AUDIT_LOG: &str = "/var/log/audit/audit.log";
+/// As `ausearch -ts recent`, so that a mended policy soon shows.
+const RECENT: Duration = Duration::from_secs(600);
+const ATTRIBUTE: &str = "security.selinux";
+/// The chart gives its unprivileged pods this level.
+const POD_LABEL: &str = "system_u:object_r:container_file_t:s0:c400,c401,c411";
+
+pub(crate) fn is_enforcing() -> bool {
+    fs::read_to_string(ENFORCE).is_ok_and(|text| text.trim() == "1")
+}
+
+/// Opens a tree to the chart's pods, if the node has SELinux. The runtime does not label a `hostPath`.
+pub(crate) fn label_for_pods(path: &Path) -> Result<()> {
+    if !Path::new(ENFORCE).exists() {
+        return Ok(());
+    }
+    let label = xattr::get(path, ATTRIBUTE).with_context(|| format!("reading the label of {}", path.display()))?;
+    if label.is_some_and(|label| label.starts_with(POD_LABEL.as_bytes())) {
+        return Ok(());
+    }
+    // It follows no link, and comes to the top last.
+    service::output(Command::new("chcon").env("PATH", service::PATH).args(["-R", POD_LABEL]).arg(path)).map(drop)
+}
+
+/// Describes the recent denials that concern Shoal's programs, or files on FUSE and EROFS.
+pub(crate) fn denials() -> Result<BTreeSet<String>> {
+    let since = UNIX_EPOCH.elapsed()?.saturating_sub(RECENT).as_secs();
+    let mut found = BTreeSet::new();
+    match File::open(AUDIT_LOG) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        log => {
+            let context = || format!("reading {AUDIT_LOG}");
+            for line in BufReader::new(log.with_context(context)?).split(b'\n') {
+                found.extend(denial(&String::from_utf8_lossy(&line.with_context(context)?), since));
+            }
+        }
+    }
+    // They go there without auditd.
+    let kernel = service::output(&mut Command::new("dmesg"))?;
+    found.extend(kernel.lines().filter_map(|line| denial(line, since)));
+    Ok(found)
+}
+
+fn denial(record: &str, since: u64) -> Option<String> {
+    let between = |start: &str, end: char| record.split_once(start)?.1.split(end).next();
+    let field = |name: &str| Some(between(&format!(" {name}="), ' ')?.trim_matches('"'));
+    let kind = |context: &str| field(context)?.split(':').nth(2);
+    let is_ours = ["nydu", "shoal", "dev=\"fuse\"", "dev=\"erofs\""].iter().any(|word| record.contains(word));
+    if !is_ours || !record.contains(" permissive=0") || between("audit(", '.')?.parse::<u64>().ok()? < since {
+        return None;
+    }
+    let action = between("{", '}')?.trim();
+    Some(format!(
+        "{} ({}) may not {action} a {} of {}",
+        field("comm")?,
+        kind("scontext")?,
+        field("tclass")?,
+        kind("tcontext")?
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_enforced_denials_of_ours_count() {
+        let record = "type=AVC msg=audit(1000.5:7): avc:  denied  { read } for  pid=9 comm=\"cat\" name=\"a\" dev=\"fuse\" \
+                      scontext=system_u:system_r:container_t:s0 tcontext=system_u:object_r:fusefs_t:s0 tclass=file permissive=0";
+        assert_eq!(denial(record, 1000).unwrap(), "cat (container_t) may not read a file of fusefs_t");
+        assert_eq!(denial(record, 1001), None);
+        assert_eq!(denial(&record.replace("permissive=0", "permissive=1"), 0), None);
+        assert_eq!(denial(&record.replace("fuse", "vda"), 0), None);
+    }
+
+    #[test]
+    fn chart_has_the_level_of_the_label() {
+        let level = POD_LABEL.splitn(4, ':').last().unwrap();
+        assert!(include_str!("../../../../config/kubernetes/templates/_helpers.tpl").contains(level));
+    }
+}
