@@ -1,7 +1,8 @@
 # The scenes of run.sh for nodes of other kinds. lab/layout.sh has their imitations.
 
 # The nodes of each scene. All others have three with kubeadm's layout.
-declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s')
+declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s'
+  [regenerated_mirror]='eks gke' [kind]=kind [one_unit_upgrade]='k3s rke2 k0s')
 
 has_containers() { same "$2" "$(containers_of "$1")"; }
 is_healthy() { kubectl -n shoal exec "$(installer_on "$1")" -- shoal-node pod doctor; }
@@ -44,6 +45,28 @@ scene_regenerated() {
   works_without_shoal
 }
 
+scene_regenerated_mirror() {
+  local node
+  chart --set snapshotter.enabled=false,mirror.plainImages=true
+  app mirrored:1 4; app plain:1 4
+  for node in "${nodes[@]}"; do
+    lab reboot "$node"
+    await metric "$node" served_bytes_total
+    once "$node" "$registry/mirrored:1"
+    [ "$(metric "$node" served_bytes_total)" -ge $((4 << 20)) ]
+    await says 'the node is set up' installer_log "$node"
+    not says restarting installer_log "$node"
+  done
+  helm uninstall shoal -n shoal --timeout 10m
+  works_without_shoal
+}
+
+scene_kind() {
+  serves_private_pods
+  helm uninstall shoal -n shoal --timeout 10m
+  works_without_shoal
+}
+
 # kubelet has no file. A later change of its unit takes effect, although Shoal's drop-in repeats the command.
 scene_flags_only() {
   serves_private_pods
@@ -59,6 +82,30 @@ scene_one_unit() {
   says 'image-service-endpoint.* --max-pods=99 --node-labels' on n3 'pgrep -ax kubelet'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
+}
+
+# Under Shoal a distribution changes a setting of CRI, and then becomes a release with containerd 2.1 and drop-ins.
+scene_one_unit_upgrade() {
+  local node name restart='systemctl restart "k3s*" "rke2*" "k0s*"'
+  chart --set mirror.plainImages=true
+  # The nodes do not return to their first state.
+  rm "$K8S_STATE/prepared"
+  lazy changed 4; lazy upgraded 4; app plain:1 4; lab push pause:2 "$K8S_STATE/images/pause" -- /pause
+  on_all "sed -i s/pause:1/pause:2/ /etc/generator/config.toml; $restart"
+  for node in "${nodes[@]}"; do
+    once "$node" "$registry/changed:1-nydus"
+    says pause:2 on "$node" 'ctr -a "$(find /run/k?s -maxdepth 2 -name containerd.sock)" -n k8s.io images ls -q'
+    for name in containerd containerd-shim-runc-v2; do
+      on "$node" "cd /usr/local/bin; cat >new; chmod 755 new; mv new $name" <"$K8S_TOOLS/roots/2.1/usr/bin/$name"
+    done
+    on "$node" "rm -f /etc/generator/early; $restart"
+    once "$node" "$registry/upgraded:1-nydus"
+    await is_healthy "$node"
+  done
+  helm uninstall shoal -n shoal --timeout 10m
+  await is_clean
+  not says 'shoal|\.tmpl' node_files
+  for node in "${nodes[@]}"; do once "$node" "$registry/plain:1"; done
 }
 
 # The installer refuses such a node, and its advice works.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
 #
-# Without arguments: all scenes on containerd 2.1, then install, rollout, uninstall and one_unit on 1.7. Each scene installs the
+# Without arguments: all scenes on containerd 2.1, then install, rollout, uninstall and those of one unit on 1.7. Each scene installs the
 # chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
 #   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
@@ -10,6 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 repository=$PWD
 export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
+K8S_TOOLS=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-target}/k8s-tools}")
 source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
 source tests/k8s/delivery.sh
@@ -17,7 +18,7 @@ source tests/k8s/layouts.sh
 
 all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain preheat rotation
   providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall
-  rendered stale_hook dns_down strict_cluster read_only released regenerated flags_only one_unit)
+  rendered stale_hook dns_down strict_cluster read_only released kind regenerated regenerated_mirror flags_only one_unit one_unit_upgrade)
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
@@ -45,7 +46,7 @@ play() {
     status=$?
     set -e
     # A failed scene leaves pods and settings behind, so the next one gets a new lab.
-    [ $status = 0 ] || { failed=1; diagnose || true; rm "$K8S_STATE/prepared"; }
+    [ $status = 0 ] || { failed=1; diagnose || true; rm -f "$K8S_STATE/prepared"; }
     echo "scene $scene on containerd $CTD: $([ $status = 0 ] && echo green || echo FAILED), $((SECONDS - start)) s"
   done
 }
@@ -56,6 +57,6 @@ else
   play 2.1 "${all[@]}"
   all_blocks_ran || failed=1
   lab down
-  play 1.7 install rollout uninstall one_unit
+  play 1.7 install rollout uninstall one_unit one_unit_upgrade
 fi
 exit $failed

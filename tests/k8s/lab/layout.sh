@@ -36,19 +36,24 @@ E
   ln -s ../generator.service $units/lab.target.wants/
 }
 
-# one_unit UNIT ARGUMENTS
+# one_unit UNIT TYPE ARGUMENTS
 one_unit() {
   rm $units/{,lab.target.wants/}{containerd,kubelet}.service
   mkdir -p etc/generator
   mv etc/containerd/config.toml etc/kubernetes/kubelet.yaml etc/generator/
   install "$(dirname "$0")/distribution.py" usr.local/bin/distribution
   printf '%s\n' [Unit] StartLimitIntervalSec=0 [Service] Restart=always RestartSec=5 Delegate=yes KillMode=process TasksMax=infinity \
-    "ExecStart=/usr/local/bin/distribution $2" >"$units/$1.service"
+    "Type=$2" "ExecStart=/usr/local/bin/distribution $3" >"$units/$1.service"
   ln -s "../$1.service" $units/lab.target.wants/
 }
 
 case $1 in
   kubeadm) ;;
+  kind)
+    sed -i '/registry\]$/d; /config_path/d; /cri.v1.images/,+1d; /containerd\]$/a\  snapshotter = "overlayfs"' etc/containerd/config.toml
+    # Nothing listens there.
+    printf '%s\n' [proxy_plugins] '[proxy_plugins."fuse-overlayfs"]' 'type = "snapshot"' 'address = "/run/fuse-overlayfs.sock"' >>etc/containerd/config.toml
+    starts_kubelet --config=/etc/kubernetes/kubelet.yaml ;;
   eks)
     sed -i 's|certs.d"|certs.d:/etc/docker/certs.d"|' etc/containerd/config.toml
     mkdir etc/kubernetes/kubelet.d
@@ -67,8 +72,10 @@ case $1 in
   k3s)
     # No process is named kubelet there.
     mv usr.local/bin/{kubelet,k3s-agent}
-    one_unit k3s-agent k3s ;;
-  rke2) one_unit rke2-agent rke2 ;;
-  k0s) one_unit k0sworker 'k0s --kubelet-extra-args=--max-pods=99\x20--node-labels=lab=yes' ;;
+    one_unit k3s-agent notify k3s
+    # A release that imports no drop-ins.
+    touch etc/generator/early ;;
+  rke2) one_unit rke2-agent notify rke2 ;;
+  k0s) one_unit k0sworker simple 'k0s --kubelet-extra-args=--max-pods=99\x20--node-labels=lab=yes' ;;
   *) echo "no layout $1" >&2; exit 1 ;;
 esac
