@@ -85,6 +85,7 @@ soak: setup
 	tests/soak.sh
 
 bench: clients
+	@tests/setup.sh bench
 	cargo build --release --locked --workspace --bins
 	$(TARGET)/release/shoal-bench
 

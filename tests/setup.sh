@@ -4,7 +4,7 @@
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
-# and `setup.sh vm` the emulators.
+# `setup.sh vm` the emulators, and `setup.sh bench` nginx.
 set -euo pipefail
 
 if [ "${1:-}" = s3 ]; then
@@ -50,6 +50,7 @@ packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse
   ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
   procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins)
 [ "${1:-}" != viewers ] || packages+=(chromium prometheus)
+[ "${1:-}" != bench ] || packages+=(nginx-light)
 [ "${1:-}" != vm ] || packages+=(qemu-system-x86 qemu-system-arm kmod cpio attr)
 
 missing=()
