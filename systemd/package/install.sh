@@ -36,6 +36,8 @@ install_files() {
     [ ! -x "$file" ] || mode=755
     # Renaming leaves running programs intact, and a restart never sees half a file.
     install -D -m $mode "$file" "$prefix/$file.new"
+    # Nor does a boot after a power cut. XFS may keep a new name without its data.
+    case $file in bin/* | lib/*) sync "$prefix/$file.new" ;; esac
     mv -f "$prefix/$file.new" "$prefix/$file"
   done
   for file in config.toml nydus-p2p.toml; do
