@@ -22,6 +22,8 @@ metadata: {{- include "shoal.metadata" (list . "node") | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "shoal.selector" (list . "node") | nindent 6 }}
+  # The installer restarts kubelet, which calls every running pod ready until it has set up the probes.
+  minReadySeconds: 10
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: {{ toJson .Values.maxUnavailable }}}

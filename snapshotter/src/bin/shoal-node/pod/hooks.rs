@@ -1,5 +1,6 @@
 //! The chart's hooks: before `helm uninstall`, and for `helm test`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -131,16 +132,16 @@ async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
     let status = set.status.unwrap_or_default();
     let (wanted, updated) = (status.desired_number_scheduled, status.updated_number_scheduled.unwrap_or(0));
     ensure!(status.observed_generation >= set.metadata.generation, "{name} has not begun its rollout");
-    if updated == wanted && status.number_ready == wanted {
+    if updated == wanted && status.number_available.unwrap_or(0) == wanted {
         return Ok(wanted);
     }
     let labels = set.spec.and_then(|spec| spec.selector.match_labels).unwrap_or_default();
     let selector = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
     let pods = Api::<Pod>::default_namespaced(client.clone()).list(&ListParams::default().labels(&selector)).await;
     let pods = pods.with_context(|| format!("listing the pods of {name}"))?;
-    let late: Vec<_> =
+    let late: BTreeSet<_> =
         pods.into_iter().filter(|pod| !is_ready(pod)).filter_map(|pod| pod.spec?.node_name).take(20).collect();
-    anyhow::bail!("{name} has {updated} of {wanted} pods up to date; not ready on: {}", late.join(", "))
+    anyhow::bail!("{name} has {updated} of {wanted} pods up to date; not ready on: {}", Vec::from_iter(late).join(", "))
 }
 
 fn is_ready(pod: &Pod) -> bool {
