@@ -19,15 +19,17 @@ install -D -t "$stage/lib/shoal" systemd/package/lifecycle
 install -D -m 644 -t "$stage/lib/systemd/system" systemd/*.{service,socket,slice}
 install -D -m 644 -t "$stage/lib/tmpfiles.d" systemd/nydus.conf
 sed -i "s|/usr/local|$prefix|g" "$stage"/lib/systemd/system/* "$stage/lib/shoal/lifecycle"
-# reapplies UNIT Pre|Post SERVICE: in files of the package, so that they also go when an earlier release replaces this one.
+# reapplies UNIT Pre|Post TARGET: in files of the package, so that they also go when an earlier release replaces this one.
 reapplies() {
   local file=$stage/lib/systemd/system/$1.service.d/zz-shoal.conf
   [ -e "$file" ] || install -D -m 644 systemd/reapply.conf "$file"
   echo "ExecStart$2=-$prefix/bin/shoal-node reapply $3" >>"$file"
 }
-for unit in containerd k0s{worker,controller}; do reapplies $unit Pre containerd; done
-for unit in kubelet k0s{worker,controller} k3s{,-agent} rke2-{server,agent}; do reapplies $unit Pre kubelet; done
-for unit in k3s{,-agent} rke2-{server,agent}; do reapplies $unit Post containerd; done
+ranchers=(k3s{,-agent} rke2-{server,agent})
+for service in containerd kubelet; do
+  for unit in $service k0s{worker,controller} "${ranchers[@]}"; do reapplies "$unit" Pre $service; done
+done
+for unit in "${ranchers[@]}"; do reapplies "$unit" Post generated; done
 
 install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
 # The template may come to hold a credential.

@@ -2,7 +2,7 @@
 
 # The nodes of each scene. All others have three with kubeadm's layout.
 declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s'
-  [regenerated_mirror]='eks gke' [kind]=kind [one_unit_upgrade]='k3s rke2 k0s')
+  [regenerated_mirror]='eks gke' [kind]=kind [fallback]='k3s aks k0s' [templates]=k3s [one_unit_upgrade]='k3s rke2 k0s')
 
 has_containers() { same "$2" "$(containers_of "$1")"; }
 is_healthy() { kubectl -n shoal exec "$(installer_on "$1")" -- shoal-node pod doctor; }
@@ -63,6 +63,13 @@ scene_regenerated_mirror() {
 
 scene_kind() {
   serves_private_pods
+  on n1 'systemctl set-environment HTTPS_PROXY=http://127.0.0.1:9; systemctl restart containerd; systemctl unset-environment HTTPS_PROXY'
+  says 'PROBLEM.*HTTPS_PROXY' on n1 'shoal-node doctor'
+  # As when another installer takes CRI's section away, and leaves the plugin.
+  on n1 'cd /etc/containerd; cp config.toml /run/; sed -i "/^ *snapshotter = .nydus/s/nydus/overlayfs/; /disable_snapshot_annotations/d" config.toml
+    systemctl restart containerd'
+  await is_healthy n1
+  on n1 'cp /run/config.toml /etc/containerd/'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }
@@ -106,6 +113,54 @@ scene_one_unit_upgrade() {
   await is_clean
   not says 'shoal|\.tmpl' node_files
   for node in "${nodes[@]}"; do once "$node" "$registry/plain:1"; done
+}
+
+# Nodes boot with a snapshotter that cannot start: n1 has lost its program, and the others have a broken file.
+scene_fallback() {
+  local node
+  chart
+  app plain:1 4; lazy later 4
+  # No installer comes to the others.
+  kubectl -n shoal patch daemonset shoal-node -p '{"spec": {"template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": "n1"}}}}}'
+  rolled_out
+  on n1 'rm /usr/local/bin/containerd-nydus-grpc'
+  for node in n2 n3; do on $node 'echo "broken =" >>/etc/nydus/config.toml'; done
+  for node in "${nodes[@]}"; do lab reboot "$node"; done
+  for node in n2 n3; do
+    once $node "$registry/plain:1"
+    on $node 'sed -i /^broken/d /etc/nydus/config.toml'
+  done
+  for node in "${nodes[@]}"; do
+    await on "$node" '! systemctl is-active shoal-fallback && shoal-node doctor'
+    once "$node" "$registry/later:1-nydus"
+    once "$node" "$registry/plain:1"
+  done
+  kubectl -n shoal patch daemonset shoal-node -p '{"spec": {"template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": null}}}}}'
+  helm uninstall shoal -n shoal --timeout 10m
+  works_without_shoal
+}
+
+# Others write the template of k3s under Shoal. Their settings take effect, and so do Shoal's.
+scene_templates() {
+  local etc=/var/lib/rancher/k3s/agent/etc
+  local dump="containerd -c $etc/containerd/config.toml config dump"
+  restarted_with() {
+    on n1 "cd $etc/containerd; $2; systemctl restart k3s-agent"
+    await on n1 '! systemctl is-active shoal-fallback && shoal-node doctor'
+    says "$1" on n1 "$dump"
+  }
+  own() { echo "printf '{{ template \"base\" . }}\n[debug]\nlevel = \"$1\"\n' >config.toml.tmpl"; }
+  chart; lazy later 4; app plain:1 4
+  restarted_with "level = .warn" "$(own warn)"
+  restarted_with "level = .error" "$(own error); rm ../kubelet.conf.d/zz-shoal.conf"
+  restarted_with "/own.d/" "sed -i '1i imports = [\"$etc/own.d/*.toml\"]' config.toml.tmpl"
+  restarted_with "snapshotter = .nydus" "$dump >config.toml.tmpl"
+  once n1 "$registry/later:1-nydus"
+  helm uninstall shoal -n shoal --timeout 10m
+  await is_clean
+  not says nydus on n1 "$dump"
+  on n1 "rm $etc/containerd/config.toml.tmpl; systemctl restart k3s-agent"
+  works_without_shoal
 }
 
 # The installer refuses such a node, and its advice works.

@@ -115,7 +115,7 @@ scene_drift() {
   installed
   says 'one release of Shoal: upgrade shoal' helm install second config/kubernetes -n default --set "image=$registry/shoal:1"
   on n2 'sed -i /imageServiceEndpoint/d /etc/kubernetes/kubelet.yaml'
-  await says 'delete this pod.*imageServiceEndpoint' installer_log n2
+  await says 'delete this pod.*kubelet.yaml' installer_log n2
   kubectl -n shoal wait --for=condition=Ready=false --timeout=300s "$(installer_on n2)"
   kubectl -n shoal delete "$(installer_on n2)"
   rolled_out

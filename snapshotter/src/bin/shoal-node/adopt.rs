@@ -42,7 +42,14 @@ pub(crate) async fn all(client: &Client) -> Result<usize> {
     for client in client.namespaces().await? {
         let adopt = async || {
             forget_lost(&client).await?;
-            if has_overlayfs { namespace(&client).await } else { Ok(0) }
+            if !has_overlayfs {
+                return Ok(0);
+            }
+            match namespace(&client).await {
+                // After containerd was wiped, its old snapshots are in the way until the end of the first attempt collects them.
+                Err(error) if client::code(&error) == Some(Code::AlreadyExists) => namespace(&client).await,
+                outcome => outcome,
+            }
         };
         let adopted = service::retry(RECONNECT, client::is_unavailable, adopt).await;
         count += adopted.with_context(|| format!("adopting the layers of namespace {}", client.namespace))?;
@@ -157,11 +164,10 @@ async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> R
     match client.commit(NYDUS, layer, &key, labels).await {
         // A pull has unpacked it meanwhile.
         Err(error) if client::code(&error) == Some(Code::AlreadyExists) => {
-            ensure!(
-                client.snapshots(NYDUS).await?.contains_key(layer),
-                "containerd remembers a snapshot that the snapshotter has lost: remove the containers and images that use it"
-            );
-            Ok(())
+            if client.snapshots(NYDUS).await?.contains_key(layer) {
+                return Ok(());
+            }
+            Err(error.context("containerd remembers a snapshot that the snapshotter has lost: remove the containers and images that use it"))
         }
         other => other,
     }

@@ -1,7 +1,7 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
 pub(crate) mod drop_ins;
-mod template;
+pub(crate) mod template;
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -96,6 +96,15 @@ impl Containerd {
         Ok(Dump(Document::parse(&printed).context("reading `containerd config dump`")?))
     }
 
+    /// Returns its root, unless that is the default.
+    pub(crate) fn custom_root(&self, Dump(dump): &Dump) -> Option<String> {
+        let named = self.service.flag(&["root"]).or(dump.string(&["root"])).map(|root| root.trim_end_matches('/'));
+        // k3s may pass it in a flag, which it hides.
+        let agent = self.config.ancestors().nth(3).filter(|_| self.config.ends_with(RANCHER_CONFIG));
+        let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
+        named.filter(|root| *root != "/var/lib/containerd").map(str::to_owned).or(of_rancher)
+    }
+
     /// Says what the operator has to do with the lines, if the file cannot be changed here.
     pub(crate) fn manual_step(&self) -> Option<String> {
         let config = self.config.display();
@@ -171,10 +180,10 @@ impl Containerd {
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
-        if stage == Stage::Absent && self.config.ends_with(RANCHER_CONFIG) {
-            changes.extend(template::removals(self)?);
+        if self.config.ends_with(RANCHER_CONFIG) {
+            changes.extend(template::removals(self, stage)?);
         }
-        paths.retain(|path| path.extension() != Some("tmpl".as_ref()));
+        paths.retain(|path| !template::is_template(path));
         if let Some(drop_ins) = DropIns::of(self)? {
             changes.extend(drop_ins.removal(stage)?);
             // A new template can change the directory that is imported.
@@ -183,15 +192,17 @@ impl Containerd {
             }
             // The operator may have configured the snapshotter in another.
             let has_snapshotter = |path: &Path| fs::read_to_string(path).is_ok_and(|text| text.contains(NYDUS));
-            paths.retain(|path| {
-                drop_ins.contains(path) && *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path)
-            });
+            paths = expand(&drop_ins.path("*.toml"));
+            paths.retain(|path| *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path));
         }
         for path in paths {
             let (Some(before), mut file) = load(&path)? else { continue };
             let after = match journal.history(Reader::Containerd, &path) {
                 Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
                 history => {
+                    // Another installer may have copied CRI's section from the main file.
+                    let is_copy = Dump(file.clone()).stage() == Stage::Selected;
+                    let history = history.or(journal.history(Reader::Containerd, &self.config).filter(|_| is_copy));
                     let original = history.map_or(Some(&*before), |history| history.original.as_deref());
                     settings::remove(&mut file, &Document::parse(original.unwrap_or(EMPTY))?, stage)?;
                     Some(file.text())

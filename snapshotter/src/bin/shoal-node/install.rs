@@ -13,7 +13,7 @@ use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::ProviderPaths;
 use crate::settings::{Dump, NYDUS, Stage};
-use crate::{Node, adopt, images, retire, service};
+use crate::{Node, adopt, images, proxy, retire, service};
 
 pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
 /// The snapshotter's key for containerd's socket.
@@ -41,6 +41,15 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
+    configure(node, options).await
+}
+
+/// Installs again. The caller holds the lock.
+pub(crate) async fn repeat(node: &Node, kubelet: bool) -> Result<()> {
+    configure(node, &Options { dry_run: false, kubelet, no_kubelet: false, no_containerd: false }).await
+}
+
+async fn configure(node: &Node, options: &Options) -> Result<()> {
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     let (snapshotter, containerd) = (node.snapshotter()?, Containerd::find(node).await?);
 
@@ -84,10 +93,13 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
     retire::cancel()?;
     start_snapshotter(&snapshotter).await?;
+    proxy::missing(&containerd.service)?.inspect(|(what, fix)| say!("{what}: {fix}"));
     journal.kept.config = std::path::absolute(&node.config)?;
-    let leaves_containerd = manual.is_some() && std::mem::take(&mut journal.kept.has_snapshotter);
-    let leaves_kubelet = options.no_kubelet && journal.kept.kubelet.take().is_some();
-    if leaves_containerd || leaves_kubelet {
+    journal.kept.socket.clone_from(&snapshotter.address);
+    journal.kept.has_snapshotter &= manual.is_none();
+    journal.kept.is_falling_back &= manual.is_none();
+    journal.kept.kubelet.take_if(|_| options.no_kubelet);
+    if journal.kept.containerd.is_some() || options.no_kubelet {
         journal.save()?;
     }
     let mut is_complete = true;
@@ -96,6 +108,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
             containerd.transaction(&mut journal, async |edits| switch(edits, &containerd, &snapshotter).await).await?;
             journal.kept.containerd = Some(containerd.service.clone());
             journal.kept.has_snapshotter = true;
+            // Otherwise its unit still has to give kubelet the endpoint.
+            journal.kept.is_falling_back &= journal.kept.kubelet.is_some() && !options.kubelet;
             journal.save()?;
         }
         Some(step) => {

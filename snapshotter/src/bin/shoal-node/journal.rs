@@ -133,6 +133,10 @@ pub(crate) struct Kept {
     pub(crate) kubelet: Option<Service>,
     /// The snapshotter's configuration.
     pub(crate) config: PathBuf,
+    /// Its socket, which must be known also when that file is broken.
+    pub(crate) socket: PathBuf,
+    /// Pods use overlayfs until the snapshotter answers.
+    pub(crate) is_falling_back: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

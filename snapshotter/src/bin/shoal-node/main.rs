@@ -23,6 +23,7 @@ mod journal;
 mod kubelet;
 mod pod;
 mod providers;
+mod proxy;
 mod pulls;
 mod purge;
 mod reapply;

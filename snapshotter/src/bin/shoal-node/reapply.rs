@@ -1,7 +1,9 @@
 //! `reapply`: puts Shoal's settings back into files that were generated anew, as at each boot of EKS and GKE.
 //!
-//! The units of containerd and kubelet run it before they start, and ignore its failure. It does not make a service depend on a snapshotter
-//! that is down. k3s and RKE2 write containerd's files only while they start, so there it runs afterwards, and may restart them.
+//! The units of containerd and kubelet run it when they start, and ignore its failure. If the snapshotter is down it takes the settings out
+//! instead: see [`fallback`].
+
+mod fallback;
 
 use std::path::Path;
 use std::process::Command;
@@ -12,58 +14,97 @@ use nydus_host::text;
 
 use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
-use crate::containerd::{Containerd, config_file};
+use crate::containerd::{Containerd, config_file, template};
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::pulls::Plan;
 use crate::pulls::config_path::{self, ConfigPath};
 use crate::service::{Distribution, Service};
-use crate::settings::Stage;
+use crate::settings::{Dump, Stage};
 use crate::{Node, retire, service};
 
-/// For another run, and for the snapshotter. The unit's start has a timeout too.
+/// For another run, and for the image service. The unit's start has a timeout too.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Target {
     Containerd,
     Kubelet,
+    /// After the start of k3s or RKE2, which write containerd's files only then
+    Generated,
+    /// Wait for the snapshotter, and select it again
+    Snapshotter,
 }
 
 pub(crate) async fn run(target: Target) -> Result<()> {
-    let open = || Journal::open(Path::new(journal::DIRECTORY));
-    let journal = open()?;
-    let (reader, is_kept) = match target {
-        Target::Containerd => (Reader::Containerd, journal.kept.containerd.is_some()),
-        Target::Kubelet => (Reader::Kubelet, journal.kept.kubelet.is_some()),
-    };
-    let is_being_changed = [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader));
-    // The run that holds the lock is waiting for this start.
-    if !is_kept || (is_being_changed && Lock::try_take().is_err()) {
-        return Ok(());
+    match target {
+        Target::Containerd => edit(Reader::Containerd, containerd).await,
+        Target::Kubelet => edit(Reader::Kubelet, kubelet).await,
+        Target::Generated => edit(Reader::Containerd, generated).await,
+        Target::Snapshotter => fallback::end().await,
     }
-    let _lock = service::retry(MAX_WAIT, |_| true, async || Lock::try_take()).await?;
-    let mut journal = open()?;
-    let was_pending = journal.is_pending(reader);
-    let outcome = match target {
-        Target::Containerd => containerd(&mut journal).await,
-        Target::Kubelet => kubelet(&mut journal).await,
-    };
-    // The rest of a killed run is for its repetition.
-    if was_pending { outcome } else { journal.settle(reader).and(outcome) }
+}
+
+fn open() -> Result<Journal> {
+    Journal::open(Path::new(journal::DIRECTORY))
 }
 
 fn node(journal: &Journal) -> Node {
     Node { containerd: None, config: journal.kept.config.clone() }
 }
 
+async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()>) -> Result<()> {
+    let journal = open()?;
+    let kept = if reader == Reader::Kubelet { &journal.kept.kubelet } else { &journal.kept.containerd };
+    let is_being_changed = [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader));
+    // The run that holds the lock is waiting for this start.
+    if kept.is_none() || (is_being_changed && Lock::try_take().is_err()) {
+        return Ok(());
+    }
+    let _lock = service::retry(MAX_WAIT, |_| true, async || Lock::try_take()).await?;
+    let mut journal = open()?;
+    let was_pending = journal.is_pending(reader);
+    let outcome = steps(&mut journal).await;
+    // The rest of a killed run is for its repetition.
+    if was_pending { outcome } else { journal.settle(reader).and(outcome) }
+}
+
 async fn containerd(journal: &mut Journal) -> Result<()> {
     let Some(service) = journal.kept.containerd.clone() else { return Ok(()) };
-    match service.distribution() {
+    let checked = fallback::check(journal, &service).await;
+    let edited = match service.distribution() {
         Some(Distribution::K0s) => before_k0s(journal, &service),
-        Some(Distribution::K3s | Distribution::Rke2) => after_rancher(journal).await,
+        Some(Distribution::K3s | Distribution::Rke2) => before_rancher(journal, service),
         None => before_containerd(journal, service).await,
+    };
+    checked.and(edited)
+}
+
+/// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on purpose.
+fn has_lost_snapshotter(journal: &Journal, dump: &Dump) -> bool {
+    let is_lost = match dump.stage() {
+        Stage::Absent => true,
+        Stage::Registered => dump.cri_switch("disable_snapshot_annotations") == Some(true),
+        Stage::Selected => false,
+    };
+    is_lost && journal.kept.has_snapshotter && dump.other_snapshotter().is_none()
+}
+
+async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
+    let containerd = Containerd::of(service, None)?;
+    let dump = containerd.dump()?;
+    if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
+        let changes = ConfigPath::of(Some((&containerd, &dump))).additions(&containerd, &dump)?;
+        journal.pulls.config.retain(|earlier| changes.iter().all(|change| change.path != earlier.path));
+        journal.pulls.config.extend(changes.clone());
+        write(&containerd, journal, &changes)?;
     }
+    if has_lost_snapshotter(journal, &dump) && !journal.kept.is_falling_back {
+        // A retirement needs the plugin to remove its snapshots.
+        let stage = if retire::is_under_way() { Stage::Registered } else { Stage::Selected };
+        write(&containerd, journal, &containerd.additions(&node(journal).snapshotter()?, stage)?)?;
+    }
+    hosts(&containerd, journal).await
 }
 
 /// An upgraded k0s has not unpacked its containerd yet, but tells its version.
@@ -78,10 +119,23 @@ fn before_k0s(journal: &mut Journal, containerd: &Service) -> Result<()> {
     journal.apply(Reader::Containerd, &changes)
 }
 
-async fn after_rancher(journal: &mut Journal) -> Result<()> {
+fn before_rancher(journal: &mut Journal, service: Service) -> Result<()> {
+    let edited = journal.with_edited(Reader::Containerd, Vec::new());
+    if journal.kept.has_snapshotter && edited.iter().any(|path| template::is_template(path)) {
+        journal.apply(Reader::Containerd, &template::renewals(&Containerd::of(service, None)?)?)?;
+    }
+    Ok(())
+}
+
+async fn generated(journal: &mut Journal) -> Result<()> {
     let Some(service) = Service::of_distribution("containerd")? else { return Ok(()) };
+    // Each release has its programs in another directory.
+    journal.kept.containerd = Some(service.clone());
+    journal.save()?;
     let containerd = Containerd::of(service, None)?;
-    if let Some(drop_ins) = DropIns::of(&containerd)?
+    if has_lost_snapshotter(journal, &containerd.dump()?) && !retire::is_under_way() {
+        fallback::begin(journal)?;
+    } else if let Some(drop_ins) = DropIns::of(&containerd)?
         && let Some(change) = drop_ins.renewal(&containerd)?
         && let Some(unit) = &containerd.service.unit
     {
@@ -101,28 +155,6 @@ async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
     Ok(())
 }
 
-async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
-    let containerd = Containerd::of(service, None)?;
-    let dump = containerd.dump()?;
-    if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
-        let changes = ConfigPath::of(Some((&containerd, &dump))).additions(&containerd, &dump)?;
-        journal.pulls.config.retain(|earlier| changes.iter().all(|change| change.path != earlier.path));
-        journal.pulls.config.extend(changes.clone());
-        write(&containerd, journal, &changes)?;
-    }
-    // A file that still has the plugin, or names another snapshotter, was changed on purpose.
-    if journal.kept.has_snapshotter && dump.stage() == Stage::Absent && dump.other_snapshotter().is_none() {
-        let snapshotter = node(journal).snapshotter()?;
-        let client = Client::at(&snapshotter.address).impatient();
-        let answer = service::retry(MAX_WAIT, |_| true, async || client.ping_snapshotter().await).await;
-        answer.context("containerd starts without the snapshotter, which does not answer")?;
-        // A retirement needs the plugin to remove its snapshots.
-        let stage = if retire::is_under_way() { Stage::Registered } else { Stage::Selected };
-        write(&containerd, journal, &containerd.additions(&snapshotter, stage)?)?;
-    }
-    hosts(&containerd, journal).await
-}
-
 fn write(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> Result<()> {
     let outcome = journal.apply(Reader::Containerd, changes).and_then(|()| containerd.dump());
     if outcome.is_err() {
@@ -133,6 +165,9 @@ fn write(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> 
 
 async fn kubelet(journal: &mut Journal) -> Result<()> {
     let Some(kubelet) = journal.kept.kubelet.clone().map(Kubelet::of) else { return Ok(()) };
+    if journal.kept.is_falling_back {
+        return fallback::release_kubelet(journal, &kubelet);
+    }
     let socket = node(journal).snapshotter()?.address;
     let changes = kubelet.additions(&socket)?.unwrap_or_default();
     if changes.is_empty() || retire::is_under_way() {
@@ -143,7 +178,12 @@ async fn kubelet(journal: &mut Journal) -> Result<()> {
             return Ok(());
         }
         let client = Client::at(&socket).impatient();
-        let answer = service::retry(MAX_WAIT, |_| true, async || client.image_directory().await).await;
+        let answers = async || match kubelet.service.distribution() {
+            // Its containerd does not run yet.
+            Some(_) => client.ping_snapshotter().await,
+            None => client.image_directory().await.map(drop),
+        };
+        let answer = service::retry(MAX_WAIT, |_| true, answers).await;
         answer.context("kubelet starts without the snapshotter's image service, which does not answer")?;
     }
     journal.apply(Reader::Kubelet, &changes)?;

@@ -80,6 +80,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     );
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    journal.kept.is_falling_back = false;
     journal.retirement = Retirement { no_containerd: options.no_containerd, remove: options.remove.clone() };
     journal.save()?;
     // The unit waits for the lock, and so completes this run if it is killed.

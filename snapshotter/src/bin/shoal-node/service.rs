@@ -65,7 +65,13 @@ impl Service {
     fn running(name: &str) -> Result<Vec<Self>> {
         let named = processes::named(&[name]).context("reading /proc")?;
         // A process that has exited since it was listed is skipped.
-        Ok(named.into_iter().flat_map(Self::of_process).collect())
+        Ok(named.into_iter().flat_map(Self::of_process).filter(|found| !found.is_query()).collect())
+    }
+
+    /// Whether it only prints its version or settings, as it does for another `shoal-node`.
+    fn is_query(&self) -> bool {
+        self.args.last().is_some_and(|last| ["--version", "dump"].contains(&last.as_str()))
+            || self.unit.as_ref().is_some_and(|unit| unit.starts_with("shoal-"))
     }
 
     /// Returns the process of that name which a distribution runs. Any user can give a unit of their own such a name.

@@ -159,7 +159,14 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
         }
         let before = Some(original).filter(|file| !unpackers(file).contains(&NYDUS));
         let first = file.get(UNPACK).and_then(|list| list.get(0)?.as_table_like());
-        let is_default = unpackers(file) == [OVERLAYFS] && first.is_some_and(|entry| entry.len() == 2);
+        // A dump lists the other keys too.
+        let is_set = |(_, item): &(&str, &Item)| {
+            item.as_str() != Some("")
+                && item.as_bool() != Some(false)
+                && item.as_array().is_none_or(|list| !list.is_empty())
+        };
+        let is_default =
+            unpackers(file) == [OVERLAYFS] && first.is_some_and(|entry| entry.iter().filter(is_set).count() == 2);
         if is_default && before.is_none_or(|file| unpackers(file).is_empty()) {
             file.remove(UNPACK);
         }

@@ -41,11 +41,12 @@ pub(crate) struct DropIns {
     version: i64,
     /// The template of k3s or RKE2, if only our line in it makes them import the directory.
     template: Option<PathBuf>,
-    is_imported: bool,
+    /// The main file imports the directory, and has no copy of our settings.
+    acts_at_once: bool,
 }
 
 impl DropIns {
-    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template.
+    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template that we cannot edit.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
         let (text, main) = load(&containerd.config)?;
         let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
@@ -57,18 +58,21 @@ impl DropIns {
                 merge: merge(Merge::ByDistribution),
                 version,
                 template: None,
-                is_imported: true,
+                acts_at_once: true,
             }));
         }
-        if !containerd.config.ends_with(RANCHER_CONFIG) || main.get(settings::PLUGIN).is_some() {
+        let has_snapshotter = main.get(settings::PLUGIN).is_some();
+        let is_by_hand = || anyhow::Ok(has_snapshotter && !template::is_editable(&template::path(containerd))?);
+        if !containerd.config.ends_with(RANCHER_CONFIG) || is_by_hand()? {
             return Ok(None);
         }
         let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
-        let pattern = imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml"));
+        let pattern =
+            imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml") || pattern.ends_with(SNAPSHOTTER));
         let imported = pattern.as_deref().and_then(Path::parent).map(|path| containerd.config.with_file_name(path));
         let directory = template.as_deref().map(template::directory).or(imported.clone());
-        let is_imported = directory == imported;
-        Ok(directory.map(|directory| Self { directory, merge: merge(Merge::Never), version, template, is_imported }))
+        let acts_at_once = directory == imported && !has_snapshotter;
+        Ok(directory.map(|directory| Self { directory, merge: merge(Merge::Never), version, template, acts_at_once }))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -81,7 +85,7 @@ impl DropIns {
 
     /// Whether `containerd config dump` shows a change only after the distribution's restart.
     pub(super) fn need_restart(&self) -> bool {
-        self.merge == Merge::ByDistribution || !self.is_imported
+        self.merge == Merge::ByDistribution || !self.acts_at_once
     }
 
     /// Returns the changes by which one drop-in has the effect of `edits`.

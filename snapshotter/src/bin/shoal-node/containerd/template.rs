@@ -3,9 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use toml_edit::Item;
 
-use super::Containerd;
+use super::{Containerd, drop_ins};
+use crate::document::Document;
 use crate::journal::{self, Change};
+use crate::settings::{self, Stage};
 
 /// containerd takes this spelling too. The usual one would be there twice after an upgrade, and containerd would not start.
 pub(super) const IMPORTS: &str = "IMPORTS";
@@ -33,14 +36,55 @@ pub(super) fn addition(template: &Path) -> Result<Option<Change>> {
     Ok(Change::new(template, before, Some(format!("{IMPORTS} = [{pattern}]\n{NOTE}{rest}"))))
 }
 
-pub(super) fn removals(containerd: &Containerd) -> Result<Vec<Change>> {
+pub(crate) fn is_template(path: &Path) -> bool {
+    NAMES.iter().any(|name| path.ends_with(name))
+}
+
+/// Returns the changes after which the template has our line, and nothing of ours hides what the operator has written since.
+pub(crate) fn renewals(containerd: &Containerd) -> Result<Vec<Change>> {
+    let used = path(containerd);
+    let older = used.with_file_name(NAMES[1]);
+    let text = journal::read(&used)?;
+    if used != older && older.exists() && text.as_deref().is_some_and(|text| without_import(text) == BASE) {
+        return Ok(Change::new(&used, text, None).into_iter().chain(addition(&older)?).collect());
+    }
+    Ok(Vec::from_iter(addition(&used)?))
+}
+
+/// Whether it has the snapshotter at most in a form that we can take out.
+pub(super) fn is_editable(template: &Path) -> Result<bool> {
+    Ok(copy_of_settings(template)?.is_some()
+        || !journal::read(template)?.is_some_and(|text| text.contains(settings::NYDUS)))
+}
+
+/// Returns a template that is plain TOML with the snapshotter. Other installers make theirs from the settings in force.
+fn copy_of_settings(template: &Path) -> Result<Option<Document>> {
+    let file = journal::read(template)?.and_then(|text| Document::parse(&without_import(&text)).ok());
+    Ok(file.filter(|file| file.get(settings::PLUGIN).is_some()))
+}
+
+pub(super) fn removals(containerd: &Containerd, stage: Stage) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     for template in NAMES.map(|name| containerd.config.with_file_name(name)) {
         let before = journal::read(&template)?;
-        let after = before.as_deref().map(without_import).filter(|rest| rest != BASE);
+        let after = match copy_of_settings(&template)? {
+            Some(copy) => Some(without_snapshotter(&copy, stage)?),
+            None if stage == Stage::Absent => before.as_deref().map(without_import).filter(|rest| rest != BASE),
+            None => continue,
+        };
         changes.extend(Change::new(&template, before, after));
     }
     Ok(changes)
+}
+
+fn without_snapshotter(copy: &Document, stage: Stage) -> Result<String> {
+    let mut file = copy.clone();
+    settings::remove(&mut file, copy, stage)?;
+    // The dump of containerd 1.x names each file, and it does not start if one is missing.
+    if let Some(imports) = file.get_mut(&["imports"]).and_then(Item::as_array_mut).filter(|_| stage == Stage::Absent) {
+        imports.retain(|import| !import.as_str().is_some_and(|path| path.ends_with(drop_ins::SNAPSHOTTER)));
+    }
+    Ok(file.text())
 }
 
 fn without_import(text: &str) -> String {

@@ -263,6 +263,17 @@ fn generated_file_stays_and_keeps_its_effect() {
 }
 
 #[test]
+fn copy_in_a_drop_in_that_k0s_merges_is_cleaned() {
+    for node in all() {
+        node.write("config.toml", "# k0s_managed=true\nversion = 2\n");
+        node.write("containerd.d/other.toml", &DISCARDING.replace("overlayfs", NYDUS));
+        let changes = node.containerd.removals(&node.journal, Stage::Registered).expect("planned");
+        let after = changes[0].after.as_deref().expect("it stays");
+        assert!(after.contains("bin_dir") && !after.contains(NYDUS), "{after}");
+    }
+}
+
+#[test]
 fn lost_setting_is_named() {
     let dump = |text: &str| Dump(Document::parse(text).expect("valid"));
     let error = drop_ins::check_other_settings(&dump(DISCARDING), &dump(EMPTY)).expect_err("refused").to_string();
@@ -309,6 +320,7 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             own.inspect(|_| journal::replace(&path, own, 0o644).expect("written"));
             node.generate(DISCARDING);
             let before = node.containerd.dump().expect("accepted");
+            assert!(node.containerd.custom_root(&before).expect("not the default").ends_with("/agent/containerd"));
             let changes = node.containerd.additions(&node.snapshotter, Stage::Registered).expect("planned");
             node.journal.apply(Reader::Containerd, &changes).expect("written");
             node.generate(DISCARDING);
@@ -324,6 +336,25 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             node.retire();
             assert_eq!(journal::read(&path).expect("read").as_deref(), own);
         }
+    }
+}
+
+#[test]
+fn copy_of_the_settings_in_a_template_is_cleaned() {
+    for mut node in all() {
+        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        let path = template::path(&node.containerd);
+        node.generate(&format!("imports = ['{}/*.toml']\n{DEBIAN}", template::directory(&path).display()));
+        journal::replace(&path, Some(&node.install().0.text()), 0o644).expect("written");
+        node.generate("");
+        for stage in [Stage::Registered, Stage::Absent] {
+            assert!(DropIns::of(&node.containerd).expect("read").expect("generated").need_restart());
+            let changes = node.containerd.removals(&node.journal, stage).expect("planned");
+            node.journal.apply(Reader::Containerd, &changes).expect("written");
+            node.generate("");
+            assert_eq!(node.containerd.dump().expect("accepted").stage(), stage);
+        }
+        assert!(!node.read(RANCHER_CONFIG).contains("unpack_config]]"));
     }
 }
 

@@ -16,7 +16,7 @@ use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::{self, ProviderPaths};
 use crate::settings::{NYDUS, OVERLAYFS, Stage};
-use crate::{Node, adopt, images, service};
+use crate::{Node, adopt, images, proxy, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
@@ -27,6 +27,15 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
     if [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader)) {
         found.problem("a run of shoal-node has not finished", "wait for it, or repeat it");
+    }
+    if journal.kept.is_falling_back {
+        found.problem(
+            "it has started without the snapshotter, so pods use overlayfs",
+            "that ends when the snapshotter runs; if not, read `journalctl -u shoal-fallback`",
+        );
+    }
+    if let Some((what, fix)) = found.check(proxy::missing(&containerd.service), "run this command again").flatten() {
+        found.problem(what, fix);
     }
     let dump = found.check(containerd.dump(), "correct that file, or containerd will not start again")?;
     let missing = dump.missing(&config.address, Stage::Selected);

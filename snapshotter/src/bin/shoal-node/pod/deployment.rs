@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 
-use super::package::{CONFIGURATION, PROGRAM};
+use super::package::CONFIGURATION;
 use super::{files, host};
 use crate::install::SNAPSHOTTER_UNIT;
 use crate::journal::Lock;
@@ -32,9 +32,9 @@ pub(super) fn request(configuration: &Configuration) -> Result<()> {
         retire::cancel()?;
     }
     let next = host::state("next");
-    if Path::new(PROGRAM).exists()
-        && files::holds(Path::new(INSTALLED), &wanted)
+    if files::holds(Path::new(INSTALLED), &wanted)
         && files::is_copy(Path::new(IMAGE_TREE), &host::state("package"))?
+        && files::is_within(&host::state("package/bin"), Path::new("/usr/local/bin"))?
     {
         return files::remove(&next).and(files::remove(&host::state("before")));
     }

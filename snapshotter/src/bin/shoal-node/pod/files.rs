@@ -51,13 +51,16 @@ pub(super) fn remove(path: &Path) -> Result<()> {
 
 /// Whether `copy` has exactly the files of `tree`.
 pub(super) fn is_copy(tree: &Path, copy: &Path) -> Result<bool> {
-    let files = list(tree)?;
-    if !copy.exists() || files != list(copy)? {
-        return Ok(false);
-    }
-    for name in files.keys() {
-        let (ours, theirs) = (tree.join(name), copy.join(name));
-        if !same_bytes(&ours, &theirs).with_context(|| format!("comparing {}", theirs.display()))? {
+    Ok(copy.exists() && list(tree)? == list(copy)? && is_within(tree, copy)?)
+}
+
+/// Whether `copy` has at least the files of `tree`.
+pub(super) fn is_within(tree: &Path, copy: &Path) -> Result<bool> {
+    for (name, size) in &list(tree)? {
+        let theirs = copy.join(name);
+        if !theirs.metadata().is_ok_and(|found| found.len() == *size)
+            || !same_bytes(&tree.join(name), &theirs).with_context(|| format!("comparing {}", theirs.display()))?
+        {
             return Ok(false);
         }
     }

@@ -19,7 +19,7 @@ use crate::containerd::SOCKET;
 use crate::document::Document;
 use crate::install::{IMAGE_SERVICE, NO_CHANGE};
 use crate::providers::ProviderPaths;
-use crate::settings::{Dump, Stage};
+use crate::settings::Stage;
 use crate::{journal, service};
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
@@ -66,10 +66,8 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
         return Ok(Document::parse(&text)?.string(&["root"]).filter(|root| root.ends_with(ROOT)).map(str::to_owned));
     }
     // `install` reports a containerd that cannot be inspected.
-    let Some((found, Dump(dump))) = containerd.inspect() else { return Ok(None) };
-    let root = found.service.flag(&["root"]).or(dump.string(&["root"]));
-    let root = root.map(|root| root.trim_end_matches('/')).filter(|root| *root != "/var/lib/containerd");
-    Ok(root.map(|root| format!("{root}{ROOT}")))
+    let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
+    Ok(found.custom_root(&dump).map(|root| format!("{root}{ROOT}")))
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
@@ -95,9 +93,11 @@ pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd
 pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
     let plan =
         service::output(host::command(PROGRAM).args(install_arguments(snapshotter, containerd)).arg("--dry-run"))?;
+    let files: Vec<&str> = plan.lines().filter_map(|line| line.strip_prefix("+++ ")).collect();
     ensure!(
         plan.contains(NO_CHANGE),
-        "the node's files have lost Shoal's settings; delete this pod to make these changes: {plan}"
+        "the node's files have lost Shoal's settings; delete this pod to put them back into {}",
+        files.join(", ")
     );
     Ok(())
 }
