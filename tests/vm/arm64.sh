@@ -20,9 +20,7 @@ nydusify convert --platform linux/amd64 --source $registry/small:1 --target $reg
 
 mkdir -p /etc/nydus /mnt
 printf '[[registry]]\nname = "%s"\nurl = "http://%s"\n' $registry $registry >/etc/nydus/nydus-p2p.toml
-# The emulated processor must not make a source seem dead.
-printf '[timeouts]\nconnect = "60s"\nfirst_byte_registry = "60s"\nstall = "60s"\n' >>/etc/nydus/nydus-p2p.toml
-sed 's/"https"/"http", "timeout": 120, "connect_timeout": 120/' /opt/shoal/etc/config.json >config.json
+sed 's/"https"/"http"/' /opt/shoal/etc/config.json >config.json
 nydus-p2p &
 await wget -O- http://127.0.0.1:4003/healthy
 nydusctl mount --config config.json $registry/small:1-nydus /mnt

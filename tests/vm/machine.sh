@@ -55,7 +55,8 @@ debian_root() {
 boot() {
   local kernel=$tools/$1 log=$logs/$machine-$2.log console=ttyS0 drive
   local qemu=(qemu-system-x86_64 -accel tcg -cpu Nehalem)
-  [ "$1" != arm64 ] || { qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1); console=ttyAMA0; }
+  # Its clock counts instructions. By this machine's clock it moves about 1 MB/s, and nydusd would time the mirror out.
+  [ "$1" != arm64 ] || { qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1 -icount shift=0); console=ttyAMA0; }
   for drive in "$work/root.img" "$kernel/modules.img,readonly=on" "$work/lab.img,readonly=on" "$work/spare.img"; do
     qemu+=(-drive "if=virtio,format=raw,cache=unsafe,file=$drive")
   done
