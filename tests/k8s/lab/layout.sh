@@ -63,6 +63,10 @@ case $1 in
     regenerates '' ;;
   gke)
     sed -i '/registry\]$/d; /config_path/d' etc/containerd/config.toml
+    printf '%s\n' '[plugins."io.containerd.grpc.v1.cri".registry.mirrors."docker.io"]' '  endpoint = ["https://mirror.example"]' >>etc/containerd/config.toml
+    # What the installer asks of an operator who wants mirror.plainImages there.
+    mkdir -p etc/containerd/certs.d/docker.io
+    echo '[host."https://mirror.example"]' >etc/containerd/certs.d/docker.io/hosts.toml
     starts_kubelet '--config /etc/kubernetes/kubelet.yaml'
     regenerates containerd.service ;;
   aks)

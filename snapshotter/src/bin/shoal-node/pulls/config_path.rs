@@ -1,6 +1,7 @@
 //! `config_path`, by which CRI and the transfer service find each `hosts.toml`.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -70,7 +71,10 @@ impl ConfigPath {
 
     /// Returns the changes that set it where it is empty, and make CRI read all of it.
     pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump) -> Result<Vec<Change>> {
-        refuse_older_settings(dump).with_context(|| format!("{} is left as it is", containerd.config.display()))?;
+        // A drop-in cannot take a setting away.
+        let copies = self.directories().into_iter().next().filter(|_| matches!(DropIns::of(containerd), Ok(None)));
+        refuse_older_settings(dump, copies.as_deref())
+            .with_context(|| format!("{} is left as it is", containerd.config.display()))?;
         containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump))
     }
 
@@ -82,6 +86,10 @@ impl ConfigPath {
             files.iter().rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
         for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_empty(dump)) {
+            let has_mirrors = |file: &&mut Document| {
+                file.get(&mirrors(key)).and_then(Item::as_table_like).is_some_and(|table| !table.is_empty())
+            };
+            files.iter_mut().filter(has_mirrors).for_each(|file| file.remove(&mirrors(key)));
             // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of version 1.
             let is_wanted = of_version == version.clamp(1, 3) || (version, of_version, is_old) == (1, 3, false);
             if let Some(index) = owner(files, key).filter(|_| is_wanted || !is_old).or(is_wanted.then_some(0)) {
@@ -102,14 +110,29 @@ impl ConfigPath {
     }
 }
 
-/// CRI does not load with these beside a `config_path`.
-fn refuse_older_settings(dump: &Dump) -> Result<()> {
+/// Returns the key of the older form of mirrors, beside a `config_path`.
+fn mirrors(key: Key) -> Vec<&'static str> {
+    [&key[..3], &["mirrors"]].concat()
+}
+
+/// Whether a `hosts.toml` in `directory` has all endpoints of an entry of `mirrors`. A boot of GKE brings that entry back.
+fn is_copied(host: &str, entry: &Item, directory: &Path) -> bool {
+    let path = directory.join(if host == "*" { "_default" } else { host }).join("hosts.toml");
+    let mut endpoints =
+        entry.get("endpoint").and_then(Item::as_array).into_iter().flatten().filter_map(|url| url.as_str());
+    fs::read_to_string(path).is_ok_and(|text| endpoints.all(|url| text.contains(url.trim_end_matches('/'))))
+}
+
+/// CRI does not load with these beside a `config_path`. Mirrors that are also in `copies` can be taken out.
+fn refuse_older_settings(dump: &Dump, copies: Option<&Path>) -> Result<()> {
     let Some((key, "")) = in_force(dump) else { return Ok(()) };
     let entries = |name| {
         let table = dump.0.get(&[&key[..3], &[name]].concat()).and_then(Item::as_table_like);
         table.into_iter().flat_map(|table| table.iter())
     };
-    let mirrors = entries("mirrors").map(|(host, _)| format!("registry.mirrors.{host:?}"));
+    let mirrors = entries("mirrors")
+        .filter(|(host, entry)| !copies.is_some_and(|directory| is_copied(host, entry, directory)))
+        .map(|(host, _)| format!("registry.mirrors.{host:?}"));
     let tls = entries("configs").filter(|(_, config)| config.get("tls").is_some());
     let found: Vec<_> = mirrors.chain(tls.map(|(host, _)| format!("registry.configs.{host:?}.tls"))).collect();
     ensure!(
@@ -143,6 +166,9 @@ pub(crate) fn removals(made: &[Change]) -> Result<Vec<Change>> {
                     match before.get(key).and_then(Item::as_value) {
                         Some(old) => file.set(key, old.clone())?,
                         None => file.remove(key),
+                    }
+                    if let Some(taken) = before.get(&mirrors(key)).filter(|_| file.get(&mirrors(key)).is_none()) {
+                        file.insert(&mirrors(key), taken.clone())?;
                     }
                     file.prune(&key[..key.len() - 1], Some(&before));
                 }
