@@ -70,6 +70,7 @@ scene_kind() {
     systemctl restart containerd'
   await is_healthy n1
   on n1 'cp /run/config.toml /etc/containerd/'
+  on n1 'shoal-node retire; shoal-node retire --cancel; systemctl restart containerd; ! grep "snapshotter = .nydus" /etc/containerd/config.toml'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }
@@ -87,6 +88,8 @@ scene_flags_only() {
 scene_one_unit() {
   serves_private_pods
   says 'image-service-endpoint.* --max-pods=99 --node-labels' on n3 'pgrep -ax kubelet'
+  # Each has containerd's program print its settings, which the others must not take for a second daemon.
+  on n3 'seq 6 | xargs -P6 -I{} shoal-node doctor >/dev/null'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }

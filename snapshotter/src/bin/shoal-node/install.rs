@@ -108,6 +108,7 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
             containerd.transaction(&mut journal, async |edits| switch(edits, &containerd, &snapshotter).await).await?;
             journal.kept.containerd = Some(containerd.service.clone());
             journal.kept.has_snapshotter = true;
+            journal.kept.is_deselected = false;
             // Otherwise its unit still has to give kubelet the endpoint.
             journal.kept.is_falling_back &= journal.kept.kubelet.is_some() && !options.kubelet;
             journal.save()?;

@@ -137,6 +137,8 @@ pub(crate) struct Kept {
     pub(crate) socket: PathBuf,
     /// Pods use overlayfs until the snapshotter answers.
     pub(crate) is_falling_back: bool,
+    /// By a retirement, even a cancelled one. Only `install` undoes that, because it adopts the layers that have come since.
+    pub(crate) is_deselected: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -53,6 +53,10 @@ fn node(journal: &Journal) -> Node {
     Node { containerd: None, config: journal.kept.config.clone() }
 }
 
+fn is_leaving(journal: &Journal) -> bool {
+    journal.kept.is_deselected || retire::is_under_way()
+}
+
 async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()>) -> Result<()> {
     let journal = open()?;
     let kept = if reader == Reader::Kubelet { &journal.kept.kubelet } else { &journal.kept.containerd };
@@ -101,7 +105,7 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
     }
     if has_lost_snapshotter(journal, &dump) && !journal.kept.is_falling_back {
         // A retirement needs the plugin to remove its snapshots.
-        let stage = if retire::is_under_way() { Stage::Registered } else { Stage::Selected };
+        let stage = if is_leaving(journal) { Stage::Registered } else { Stage::Selected };
         write(&containerd, journal, &containerd.additions(&node(journal).snapshotter()?, stage)?)?;
     }
     hosts(&containerd, journal).await
@@ -133,7 +137,7 @@ async fn generated(journal: &mut Journal) -> Result<()> {
     journal.kept.containerd = Some(service.clone());
     journal.save()?;
     let containerd = Containerd::of(service, None)?;
-    if has_lost_snapshotter(journal, &containerd.dump()?) && !retire::is_under_way() {
+    if has_lost_snapshotter(journal, &containerd.dump()?) && !is_leaving(journal) {
         fallback::begin(journal)?;
     } else if let Some(drop_ins) = DropIns::of(&containerd)?
         && let Some(change) = drop_ins.renewal(&containerd)?

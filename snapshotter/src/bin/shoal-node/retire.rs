@@ -80,7 +80,6 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     );
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
-    journal.kept.is_falling_back = false;
     journal.retirement = Retirement { no_containerd: options.no_containerd, remove: options.remove.clone() };
     journal.save()?;
     // The unit waits for the lock, and so completes this run if it is killed.
@@ -148,7 +147,11 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     journal.kept.kubelet = None;
     journal.kept.has_snapshotter &= !journal.retirement.no_containerd;
     journal.save()?;
-    match step_back(&containerd, &snapshotter, journal, Stage::Registered).await? {
+    let step = step_back(&containerd, &snapshotter, journal, Stage::Registered).await?;
+    journal.kept.is_falling_back = false;
+    journal.kept.is_deselected = true;
+    journal.save()?;
+    match step {
         Some(step) => say!("waiting for {step}"),
         None => remove_stranded(&containerd).await?,
     }

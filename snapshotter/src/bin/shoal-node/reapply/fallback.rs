@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::{node, open};
+use super::{is_leaving, node, open};
 use crate::client::Client;
 use crate::containerd::Containerd;
 use crate::journal::{Journal, Lock, Reader};
@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_secs(5);
 
 /// Falls back, before containerd starts, unless the snapshotter runs.
 pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result<()> {
-    if !journal.kept.has_snapshotter || retire::is_under_way() {
+    if !journal.kept.has_snapshotter || is_leaving(journal) {
         return Ok(());
     }
     let client = Client::at(&journal.kept.socket).impatient();
@@ -76,7 +76,7 @@ pub(super) async fn end() -> Result<()> {
         // The logs of those services say why they are down.
         let Ok(node) = started_node(&journal).await else { continue };
         let _lock = Lock::take()?;
-        if open()?.kept.is_falling_back {
+        if open()?.kept.is_falling_back && !retire::is_under_way() {
             return install::repeat(&node, journal.kept.kubelet.is_some()).await;
         }
     }
