@@ -30,6 +30,20 @@ keeps_identity() {
   same "$before" "$(inside "$numbers")"
 }
 
+# dmesg has a confined domain, which may not inherit a file of the image.
+doctor_names_a_denial() {
+  echo 0 >/proc/sys/kernel/printk_ratelimit
+  dmesg --version <"$(find $root -name a.sum -print -quit)"
+  await sh -c 'dmesg | grep dev=.fuse'
+  { shoal-node doctor || true; } | grep 'PROBLEM.*SELinux.*dmesg_t.*fusefs_t'
+}
+
+# A new container reads the complete image, from Linux 5.16 on through EROFS.
+reads_through_kernel() {
+  ctr run --rm --null-io --snapshotter nydus "$image" "erofs-$RANDOM" /bin/md5sum -c /a.sum /busybox.sum || return
+  if [[ $(uname -r) = 5.10.* ]]; then journalctl -b | grep 'no EROFS mount'; else grep -w erofs /proc/mounts; fi
+}
+
 # Labels the files for SELinux, and moves all state to XFS.
 step_prepare() {
   systemctl stop containerd
@@ -70,11 +84,14 @@ step_install() {
   await runs_next
   intact b
   curl -fsS 127.0.0.1:4002/metrics | grep -E "^nydus_p2p_served_bytes_total [0-9]{8}"
+  if selinuxenabled; then doctor_names_a_denial; fi
 }
 
 # After a reboot. Ends with a power cut, at which the maps of chunks are on the disk and their data may not be.
 step_cut() {
   local before
+  # nydusd has files open until the end of a shutdown, and the disks must be clean all the same.
+  same '' "$(dmesg | sed -n '/\(XFS\|EXT4-fs\).*recovery/p')"
   resume
   same 'text more' "$(inside 'cat /etc/text' | xargs)"
   shoal-node doctor
@@ -90,6 +107,9 @@ step_retire() {
   local name
   resume
   inside 'md5sum -c /*.sum; cat /bin/busybox /etc/text >/dev/null'
+  sed -i 's/"complete_after": 86400/"complete_after": 1, "erofs": true/' /etc/nydus/config.json
+  systemctl restart nydus-snapshotter
+  await reads_through_kernel
   shoal-node doctor
   for name in $(ctr tasks ls -q); do ctr tasks delete --force "$name"; done
   ctr containers delete $(ctr containers ls -q)
