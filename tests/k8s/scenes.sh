@@ -262,8 +262,8 @@ scene_providers() {
     [ "$(renewals "$name")" -ge 8 ]
   done
   says 'ok +credentials .*provider cloud' on n1 'shoal-node doctor'
-  uninstalled
   edit_kubelet_unit n1 's| --image-credential.*||'
+  uninstalled
 }
 
 reported_size() {
