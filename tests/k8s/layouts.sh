@@ -2,7 +2,7 @@
 
 # The nodes of each scene. All others have three with kubeadm's layout.
 declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s'
-  [regenerated_mirror]='eks gke' [kind]=kind [fallback]='k3s aks k0s' [templates]=k3s [one_unit_upgrade]='k3s rke2 k0s')
+  [regenerated_mirror]='eks gke' [kind]=kind [fallback]='k3s aks k0s' [templates]=k3s [wiped]=k3s [one_unit_upgrade]='k3s rke2 k0s')
 
 has_containers() { same "$2" "$(containers_of "$1")"; }
 is_healthy() { kubectl -n shoal exec "$(installer_on "$1")" -- shoal-node pod doctor; }
@@ -163,6 +163,27 @@ scene_templates() {
   await is_clean
   not says nydus on n1 "$dump"
   on n1 "rm $etc/containerd/config.toml.tmpl; systemctl restart k3s-agent"
+  works_without_shoal
+}
+
+# k3s is installed anew, and the snapshotter's root, which is elsewhere here, still has the snapshots of the old one.
+scene_wiped() {
+  local sum
+  app old:1 1; sum=$(<layer/sum); app plain:1 1; lazy later 1
+  once n1 "$registry/old:1"
+  chart --set snapshotter.config.root=/var/lib/containerd/io.containerd.snapshotter.v1.nydus
+  on n1 'cd /etc/systemd/system; mkdir k3s-agent.service.d
+    printf "[Service]\nExecStartPre=-/bin/sh -c \"rm -r $PWD/k3s-agent.service.d && rm -r /var/lib/rancher/k3s/agent\"\n" >k3s-agent.service.d/a.conf'
+  lab crash n1
+  await on n1 '! systemctl is-active shoal-fallback && shoal-node doctor'
+  not says 'shoal-node:' on n1 'journalctl -o cat -u shoal-fallback'
+  once n1 "$registry/plain:1"; once n1 "$registry/later:1-nydus"
+  pod old n1 "$registry/old:1"; started old
+  same "$sum" "$(kubectl exec old -- md5sum data)"
+  on n1 'systemd-run --quiet --unit other-containerd --service-type=notify containerd'
+  says 'cannot serve two' on n1 'shoal-node install --containerd /run/containerd/containerd.sock'
+  on n1 'systemctl stop other-containerd'
+  helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }
 

@@ -17,7 +17,7 @@ use crate::containerd::Containerd;
 use crate::images::SNAPSHOT_REF;
 use crate::journal::Lock;
 use crate::settings::{NYDUS, OVERLAYFS};
-use crate::{Node, service};
+use crate::{Node, purge, service};
 
 /// containerd's longest pause before it connects to a restarted snapshotter again.
 const RECONNECT: Duration = Duration::from_secs(150);
@@ -42,14 +42,7 @@ pub(crate) async fn all(client: &Client) -> Result<usize> {
     for client in client.namespaces().await? {
         let adopt = async || {
             forget_lost(&client).await?;
-            if !has_overlayfs {
-                return Ok(0);
-            }
-            match namespace(&client).await {
-                // After containerd was wiped, its old snapshots are in the way until the end of the first attempt collects them.
-                Err(error) if client::code(&error) == Some(Code::AlreadyExists) => namespace(&client).await,
-                outcome => outcome,
-            }
+            if has_overlayfs { namespace(&client).await } else { Ok(0) }
         };
         let adopted = service::retry(RECONNECT, client::is_unavailable, adopt).await;
         count += adopted.with_context(|| format!("adopting the layers of namespace {}", client.namespace))?;
@@ -88,6 +81,17 @@ async fn forget_lost(client: &Client) -> Result<()> {
         client.label(&digest, &format!("{SNAPSHOT_REF}{NYDUS}"), "").await?;
     }
     client.lease().await?.release().await
+}
+
+/// Makes a containerd that was wiped delete its earlier snapshots, whose names it would use again. It looks for them only after a removal.
+pub(crate) async fn collect_unknown(client: &Client, root: &Path) -> Result<()> {
+    let Some(client) = client.namespaces().await?.pop() else { return Ok(()) };
+    let known = service::retry(RECONNECT, client::is_unavailable, async || client.snapshots(NYDUS).await).await?;
+    if !known.is_empty() || purge::user_of(root)?.is_some() {
+        return Ok(());
+    }
+    let made = client.lease().await?.create("View", NYDUS, "shoal-collect", "").await;
+    made.and(client.release().await)
 }
 
 async fn namespace(client: &Client) -> Result<usize> {
@@ -164,10 +168,11 @@ async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> R
     match client.commit(NYDUS, layer, &key, labels).await {
         // A pull has unpacked it meanwhile.
         Err(error) if client::code(&error) == Some(Code::AlreadyExists) => {
-            if client.snapshots(NYDUS).await?.contains_key(layer) {
-                return Ok(());
-            }
-            Err(error.context("containerd remembers a snapshot that the snapshotter has lost: remove the containers and images that use it"))
+            ensure!(
+                client.snapshots(NYDUS).await?.contains_key(layer),
+                "containerd remembers a snapshot that the snapshotter has lost: remove the containers and images that use it"
+            );
+            Ok(())
         }
         other => other,
     }

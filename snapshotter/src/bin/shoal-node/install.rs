@@ -53,6 +53,8 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     let (snapshotter, containerd) = (node.snapshotter()?, Containerd::find(node).await?);
 
+    refuse_second(&containerd, &journal)?;
+
     // Everything is planned first, so that a file that cannot be edited stops the run before it changes another.
     let changes = containerd.additions(&snapshotter, Stage::Selected)?;
     let concerns_kubelet = options.kubelet || options.no_kubelet || journal.is_pending(Reader::Kubelet);
@@ -145,6 +147,19 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Each containerd deletes the snapshots that it does not know.
+fn refuse_second(containerd: &Containerd, journal: &Journal) -> Result<()> {
+    let served =
+        journal.kept.containerd.as_ref().filter(|_| journal.kept.has_snapshotter).and_then(|kept| kept.unit.as_ref());
+    if let Some(unit) = served.filter(|unit| containerd.service.unit.as_ref() != Some(unit)) {
+        ensure!(
+            service::property(unit, "ActiveState")? != "active",
+            "the snapshotter serves the containerd of {unit}, and cannot serve two: name that one's socket with --containerd"
+        );
+    }
+    Ok(())
+}
+
 /// Also for the next boot, since no pod starts without it.
 async fn start_snapshotter(snapshotter: &Config) -> Result<()> {
     if service::is_disabled(SNAPSHOTTER_UNIT)? {
@@ -174,6 +189,7 @@ async fn switch(edits: &mut Transaction<'_>, containerd: &Containerd, snapshotte
     // One that does not answer is restarted, too.
     let stale = !matches!(running().await, Ok(Stage::Registered | Stage::Selected));
     edits.apply(&containerd.additions(snapshotter, Stage::Registered)?, stale, reaches(Stage::Registered)).await?;
+    adopt::collect_unknown(&client, &snapshotter.root).await?;
     adopt::all(&client).await?;
     if let Some(other) = dump.other_snapshotter() {
         let mut stranded = images::stranded(&client, NYDUS).await?;
