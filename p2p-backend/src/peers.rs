@@ -71,6 +71,14 @@ impl Peers {
         view.homes_among(&Object(key), 0, |peer| *peer != me)
     }
 
+    /// Returns the cluster-wide home node of a group, unless that is this node.
+    pub(crate) fn home(&self, object: Object, group: u32) -> Option<Member> {
+        let me = self.peer()?;
+        let view = lock(&self.view).clone();
+        let home = view.homes(&me, &object, group).all.first().copied().filter(|home| *home != me)?;
+        find(&self.node()?.table(), &home)
+    }
+
     /// None if the peer fails, or has no such route.
     pub(crate) async fn ask(&self, peer: Peer, route: PeerRoute, body: Bytes, limit: Duration) -> Option<Bytes> {
         let node = self.node()?;

@@ -3,7 +3,6 @@
 //! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
 //! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
 
-pub(crate) mod order;
 mod pause;
 
 use std::collections::BTreeSet;
@@ -25,6 +24,7 @@ use crate::collections::lister::Lister;
 use crate::collections::listing::{File, Listing, Shape};
 use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error};
+use crate::orders::{Answer, DEMAND, MAX_ANSWER, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
 use crate::origin::Origin;
 use crate::peers::{Peers, Unanswered, host_name};
 use crate::proxy::Proxy;
@@ -32,7 +32,6 @@ use crate::proxy::naming::Naming;
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
 use crate::transfer::Driver;
-use order::{Answer, DEMAND, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
 use pause::Pause;
 
 /// Orders that another node has at once: it has connections for no more, and its peers answer at once. This node waits for the origin,
@@ -52,7 +51,6 @@ const TRIES: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
 const TIMEOUT: Duration = Duration::from_secs(3600);
-const MAX_ANSWER: usize = 4096;
 /// Without progress the origin is asked at this interval. The download path cannot tell: its prefetch waits minutes for an origin that
 /// is only slow.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(3);
@@ -82,7 +80,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
         let step = MAX_BYTES / PIECE;
         (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
     });
-    let empty = Order { total: listing.size(), parts: Vec::new() };
+    let empty = Order { total: listing.size(), unless_held: false, parts: Vec::new() };
     let mut orders = vec![empty.clone()];
     for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
         let takes = |order: &&mut Order| {

@@ -379,6 +379,11 @@ impl Driver {
         self.state().scheduler.has_demand()
     }
 
+    /// Whether a peer is known to have a piece.
+    pub(crate) fn has_holder(&self, object: Object, piece: u64) -> bool {
+        u32::try_from(piece).is_ok_and(|piece| self.state().scheduler.has_holder(&object, piece))
+    }
+
     /// Whether a bulk reader of a blob should ask for less.
     pub(crate) fn is_throttled(&self, object: Object) -> bool {
         self.state().scheduler.is_throttled(object)

@@ -20,6 +20,7 @@ mod priority;
 mod probe;
 mod profile;
 mod renewal;
+mod reuse;
 mod rounds;
 mod source;
 mod sources;
@@ -370,7 +371,8 @@ impl Route {
         let size = |size| (SourceResponse::Size(size), self.place().into(), false);
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {
-                return self.read_with_retry(sources, blob, request, urgency, deadline).await;
+                let reply = self.read_with_retry(sources, blob, request, urgency, deadline).await;
+                return reply.inspect(|_| sources.note_served(blob));
             }
             (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
                 return local.size(blob).await.map(size);

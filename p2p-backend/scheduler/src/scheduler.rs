@@ -174,6 +174,11 @@ impl Scheduler {
         download.sources().iter().map(state).chain(leased).chain([idle]).max()
     }
 
+    /// Whether a peer that can be asked is known to have a piece.
+    pub fn has_holder(&self, object: &Object, piece: u32) -> bool {
+        self.directory.holders(object.at(piece)).any(|peer| self.peers.in_view(peer) && self.usable(peer))
+    }
+
     /// Whether a piece is still expected on a request, for diagnostics.
     pub fn expects(&self, outgoing: OutgoingId, piece: u32) -> bool {
         self.requests.get(outgoing).is_some_and(|request| request.expects(piece))

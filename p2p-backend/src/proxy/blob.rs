@@ -9,7 +9,9 @@ use axum::response::Response;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use nydus_registry::registry::head::{AWAITED, CACHED, CONFIRM, EXACT_RANGES, format_ranges};
+use nydus_registry::registry::head::{
+    AWAITED, CACHED, CONFIRM, EXACT_RANGES, SEED, SEED_PENDING, format_ranges, parse_ranges,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::admission::{Admission, ContentRequest};
@@ -19,6 +21,7 @@ use super::{CONTENT_DIGEST, etag, text};
 use crate::cache::store::Store;
 use crate::counters::Metrics;
 use crate::names::Names;
+use crate::orders::seeding::Seeder;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
@@ -42,6 +45,7 @@ pub(crate) struct Blobs {
     names: Arc<Names>,
     metrics: Arc<Metrics>,
     admission: Arc<Admission>,
+    seeder: Arc<Seeder>,
     requests: Arc<Semaphore>,
     headers_within: Duration,
     stall: Duration,
@@ -62,6 +66,7 @@ impl Blobs {
             names: services.names.clone(),
             metrics: services.metrics.clone(),
             admission: admission.clone(),
+            seeder: Seeder::new(services),
             requests: requests.clone(),
             headers_within: settings.timeouts.headers,
             stall: settings.timeouts.stall,
@@ -126,6 +131,11 @@ impl Blobs {
         }
         if lists {
             response_headers.insert(CACHED, text(&format_ranges(self.store.ranges(&content.context.digest()))));
+        }
+        if let Some(ranges) = headers.get(SEED).filter(|_| content.head).and_then(|it| parse_ranges(it.to_str().ok()?))
+            && !self.seeder.seed(&content.context, size, ranges, content.daemon.is_some())
+        {
+            response_headers.insert(SEED, HeaderValue::from_static(SEED_PENDING));
         }
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {

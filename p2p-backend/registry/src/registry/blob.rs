@@ -283,11 +283,22 @@ impl Client {
         digest: &str,
         question: HeaderName,
     ) -> Result<Option<HeaderValue>, RegistryError> {
+        self.ask_mirror_about(repository, digest, question, HeaderValue::from_static("?")).await
+    }
+
+    /// The same with a value in that header.
+    pub(crate) async fn ask_mirror_about(
+        &self,
+        repository: &str,
+        digest: &str,
+        question: HeaderName,
+        value: HeaderValue,
+    ) -> Result<Option<HeaderValue>, RegistryError> {
         let mut call = self.blob_call(Method::HEAD, repository, digest, &BlobRequest::default()).await?;
-        call.own_headers.insert(&question, HeaderValue::from_static("?"));
+        call.own_headers.insert(&question, value.clone());
         let response = self.call(&call).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
-        Ok(response.headers().get(question).filter(|answer| *answer != "?").cloned())
+        Ok(response.headers().get(question).filter(|answer| **answer != value).cloned())
     }
 
     /// Checks that the registry has a blob and accepts the credential, without a cached redirect target.

@@ -23,11 +23,17 @@ pub const CONFIRM: &str = "x-shoal-confirm";
 /// Makes a mirror answer HEAD with the ranges on its disk, in a header of the same name ([`format_ranges`]).
 #[doc(hidden)]
 pub const CACHED: &str = "x-shoal-cached";
+/// In a HEAD request, has a mirror see to it that some node of its cluster holds these ranges ([`format_ranges`]). It answers with
+/// [`SEED_PENDING`] in the same header for as long as the caller should ask again.
+#[doc(hidden)]
+pub const SEED: &str = "x-shoal-seed";
+#[doc(hidden)]
+pub const SEED_PENDING: &str = "pending";
 /// Bytes of a startup profile that a mirror shares.
 #[doc(hidden)]
 pub const MAX_PROFILE: usize = 1 << 20;
 /// So many ranges fit the 8 KiB that proxies allow for a header.
-const MAX_RANGES: usize = 256;
+pub(crate) const MAX_RANGES: usize = 256;
 
 /// Writes the longest of these ranges in order, as `first-last,first-last`.
 #[doc(hidden)]
@@ -40,7 +46,8 @@ pub fn format_ranges(mut ranges: Vec<Range<u64>>) -> String {
 }
 
 /// Reads what [`format_ranges`] writes; none if it is malformed, or the ranges are out of order.
-pub(crate) fn parse_ranges(text: &str) -> Option<Vec<Range<u64>>> {
+#[doc(hidden)]
+pub fn parse_ranges(text: &str) -> Option<Vec<Range<u64>>> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-')?;
         Some(first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?).filter(|range| !range.is_empty())

@@ -95,7 +95,7 @@ impl Setup {
         Ok(Lineup { all, origin })
     }
 
-    fn mirror_at(&self, host: &str) -> Option<&Mirror> {
+    pub(super) fn mirror_at(&self, host: &str) -> Option<&Mirror> {
         self.config.mirrors.iter().find(|mirror| mirror.url().is_ok_and(|url| is_same_host(&url, host)))
     }
 

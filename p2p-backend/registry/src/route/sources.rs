@@ -1,10 +1,12 @@
 //! The sources of one repository or bucket: its mirrors or its proxy, and the registry or store itself.
 
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
+use nydus_rafs::BlobId;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -30,6 +32,8 @@ pub(super) struct Sources {
     current: Mutex<Current>,
     pub(super) renewal: Option<Renewal>,
     pub(super) missing: Missing,
+    /// The blobs that one of them has served.
+    pub(super) served: Mutex<HashSet<BlobId>>,
     /// A host that has not answered in time, while no other source has served.
     pub(super) late: watch::Sender<Option<Arc<Source>>>,
     /// How often the credential was replaced.
@@ -97,10 +101,19 @@ impl Sources {
             current: Mutex::new(Current { lineup, table, credential }),
             renewal,
             missing: Missing::default(),
+            served: Mutex::default(),
             replaced: AtomicU64::new(0),
             late: watch::Sender::default(),
             unanswered: Mutex::default(),
         })
+    }
+
+    pub(super) fn is_made_by_mirror(&self) -> bool {
+        self.setup.mirror_at(&self.host).is_some()
+    }
+
+    pub(super) fn note_served(&self, blob: &BlobId) {
+        lock(&self.served).insert(blob.clone());
     }
 
     /// Returns all sources in their order. They are opened anew if the node's hosts of the registry have changed.

@@ -14,6 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["names", "upstream"],
     &["transfer"],
     &["serve", "services"],
+    &["orders"],
     &["proxy", "sources"],
     &["collections", "status"],
     &["models", "plain", "preheat", "puts"],

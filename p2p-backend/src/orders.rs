@@ -1,7 +1,9 @@
-//! A node's part in a preheat: it fetches the pieces that another member names.
+//! A node's part in a preheat or in [`seeding`]: it fetches the pieces that another member names.
 //!
 //! Each order is answered when it is done, so nothing outlasts the member's interest. The pieces are wanted without a credential, and
 //! no grant is recorded: a caller of this node is checked as if they were not here.
+
+pub(crate) mod seeding;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,6 +38,8 @@ pub(crate) const DEMAND: PeerRoute = DocumentRequest::Demand.route();
 /// Of one order: its blobs, and the bytes that it has fetched.
 pub(crate) const MAX_PARTS: usize = 64;
 pub(crate) const MAX_BYTES: u64 = 8 * PIECE;
+/// Bytes of an answer.
+pub(crate) const MAX_ANSWER: usize = 4096;
 /// Parts that are fetched at once.
 const CONCURRENCY: usize = 8;
 /// How often a watch looks at the demand, how long that must be absent to have ended, and when a watch ends without a change.
@@ -48,6 +52,9 @@ pub(crate) struct Order {
     /// Bytes of the whole preheat, for which the cache must have room.
     pub(crate) total: u64,
     pub(crate) parts: Vec<Part>,
+    /// Pieces that a peer is known to hold are left out, and the others are in no hurry. An earlier release fetches all.
+    #[serde(default)]
+    pub(crate) unless_held: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -180,7 +187,7 @@ impl Worker {
     /// `admit` gives the context in which a part is read.
     pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
         self: &Arc<Self>,
-        Order { total, parts }: Order,
+        Order { total, parts, unless_held }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
         if !self.store.fits(total) {
@@ -193,7 +200,8 @@ impl Worker {
             let context = part.pieces.is_some().then(|| admit(part.clone()));
             async move {
                 match context {
-                    Some(context) => own.take(&part, context.await?).await,
+                    Some(context) if unless_held => own.take_unheld(&part, context.await?).await,
+                    Some(context) => own.take(&part, FetchContext { is_bulk: true, ..context.await? }).await,
                     None => own.confirm(&part).await,
                 }
             }
@@ -201,15 +209,19 @@ impl Worker {
         futures::stream::iter(parts).map(take).buffer_unordered(CONCURRENCY).try_collect().await
     }
 
+    async fn take_unheld(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
+        let pieces = part.pieces.clone().unwrap_or_default();
+        let unheld = Vec::from_iter(pieces.filter(|piece| !self.driver.has_holder(part.object(), *piece)));
+        for run in Vec::from_iter(unheld.chunk_by(|one, next| one + 1 == *next)) {
+            let pieces = Some(run[0]..run[0] + run.len() as u64);
+            self.take(&Part { pieces, ..part.clone() }, context.clone()).await?;
+        }
+        Ok(())
+    }
+
     async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
-        let context = Arc::new(FetchContext {
-            urgency: Urgency::Prefetch,
-            verifies: true,
-            whole: true,
-            is_bulk: true,
-            ..context
-        });
+        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
         let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
         pin.note_stated(context.stated());
         let pieces = part.pieces.clone().unwrap_or_default();

@@ -1,0 +1,145 @@
+//! What a cache asks that shares chunks between the versions of an image: which repository a blob belongs to, and that the mirrors fetch
+//! what was not read through them. Neither changes the health of a source.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, StatusCode};
+use nydus_host::sync::lock;
+use nydus_rafs::BlobId;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::source::{Kind, SourceRequest};
+use super::sources::Sources;
+use super::{Avoid, Route};
+use crate::registry::RegistryError;
+use crate::registry::head::{MAX_RANGES, SEED, SEED_PENDING, format_ranges};
+
+/// For one source's word on a blob, and for a new credential.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two requests to seed doubles from the first to the second.
+const SEED_PAUSE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
+/// A smaller gap between two ranges contains no whole piece of a mirror.
+const MIN_GAP: u64 = 1 << 20;
+
+impl Route {
+    /// Returns a name that all versions of the image have, and no image with other rights; `None` unless it is from a registry.
+    #[doc(hidden)]
+    pub fn repository(&self) -> Option<String> {
+        let sources = self.registry()?;
+        let name = if sources.is_made_by_mirror() { without_commit(&sources.repository) } else { &sources.repository };
+        Some(format!("{} {name}", sources.host))
+    }
+
+    /// Returns whether that repository has served `blob` to this route, or confirms it now. Alternatives do not count.
+    #[doc(hidden)]
+    pub async fn serves(&self, blob: &BlobId) -> bool {
+        let Some(sources) = self.registry() else { return false };
+        let has_served = || lock(&sources.served).contains(blob);
+        for source in sources.choose(Avoid::Nothing) {
+            if has_served() {
+                break;
+            }
+            // A mirror would fetch a whole piece for a read.
+            let request = if source.is_mirror() { SourceRequest::Size } else { SourceRequest::first_byte() };
+            match timeout(TIMEOUT, source.send(&sources.repository, blob, &request)).await {
+                Ok(Ok(_)) => sources.note_served(blob),
+                Ok(Err(error)) => tracing::debug!(source = %source.name(), %blob, %error, "blob not confirmed"),
+                Err(_) => tracing::debug!(source = %source.name(), %blob, "blob not confirmed in time"),
+            }
+        }
+        has_served()
+    }
+
+    /// Returns when the first mirror's cluster has these ranges of `blob`, or never will. Waits out any failure.
+    #[doc(hidden)]
+    pub async fn seed(&self, blob: &BlobId, stored: Vec<Range<u64>>) {
+        let Some(sources) = self.registry() else { return };
+        for ranges in coarsen(stored).chunks(MAX_RANGES) {
+            let mut pause = SEED_PAUSE.start;
+            loop {
+                let credentials = sources.credentials_seen();
+                match is_seeding(sources, blob, ranges).await {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => {
+                        tracing::debug!(%blob, %error, "the mirror does not seed a blob");
+                        match error.status() {
+                            Some(StatusCode::NOT_FOUND) => return,
+                            Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+                                sources.has_newer_credential(credentials, Instant::now() + TIMEOUT).await;
+                            }
+                            _ => {}
+                        }
+                    }
+                }
+                sleep(pause).await;
+                pause = SEED_PAUSE.end.min(pause * 2);
+            }
+        }
+    }
+}
+
+/// Asks the mirror to seed, and returns whether it is still at it. Each request brings it a current token.
+async fn is_seeding(sources: &Sources, blob: &BlobId, ranges: &[Range<u64>]) -> Result<bool, RegistryError> {
+    let Some(mirror) = sources.all().into_iter().find(|source| source.kind == Kind::Mirror) else { return Ok(false) };
+    let ranges = HeaderValue::try_from(format_ranges(ranges.to_vec())).expect("numbers are visible ASCII");
+    let digest = format!("sha256:{blob}");
+    let answer =
+        mirror.client.ask_mirror_about(&sources.repository, &digest, HeaderName::from_static(SEED), ranges).await?;
+    Ok(answer.is_some_and(|state| state == SEED_PENDING))
+}
+
+fn coarsen(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let is_near = next.start.saturating_sub(last.end) < MIN_GAP;
+        if is_near {
+            last.end = last.end.max(next.end);
+        }
+        is_near
+    });
+    ranges.shrink_to_fit();
+    ranges
+}
+
+/// A mirror names the image of a model `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`.
+fn without_commit(repository: &str) -> &str {
+    let commit = match repository.split('/').collect::<Vec<_>>()[..] {
+        ["hf", _, "datasets" | "spaces", _, _] => return repository,
+        ["hf", _, "datasets" | "spaces", _, _, commit] | ["hf", _, _, _, commit] => commit,
+        _ => return repository,
+    };
+    &repository[..repository.len() - commit.len() - 1]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::RouteOptions;
+
+    #[tokio::test]
+    async fn only_commits_of_one_model_share_a_repository() {
+        let name = |host: &str, repo: &str| {
+            let config = json!({"type": "registry", "config": {"host": host, "repo": repo, "mirrors": [{"host": "http://127.0.0.1:1"}]}});
+            Route::open(&serde_json::from_value(config).unwrap(), RouteOptions::default()).unwrap().repository()
+        };
+        for (host, one, other, is_same) in [
+            ("127.0.0.1:1", "hf/hub/org/a/1", "hf/hub/org/a", true),
+            ("127.0.0.1:1", "hf/hub/datasets/org/a/1", "hf/hub/datasets/org/a/2", true),
+            ("127.0.0.1:1", "hf/hub/org/a", "hf/hub/org/b", false),
+            ("127.0.0.1:1", "hf/hub/datasets/org/a", "hf/hub/datasets/org/b", false),
+            ("127.0.0.1:1", "model/registry/org/a/1", "model/registry/org/a/2", false),
+            ("registry.example", "hf/hub/org/a/1", "hf/hub/org/a/2", false),
+        ] {
+            assert_eq!(name(host, one) == name(host, other), is_same, "{host} {one} {other}");
+        }
+    }
+
+    #[test]
+    fn ranges_keep_only_gaps_of_whole_pieces() {
+        assert_eq!(coarsen(vec![MIN_GAP + 9..MIN_GAP + 10, 5..9, 0..1, 6..7]), [0..9, MIN_GAP + 9..MIN_GAP + 10]);
+    }
+}
