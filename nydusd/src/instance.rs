@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cache::{self, CacheDir};
 use crate::config::{Config, Extensions};
 use crate::events::EventLog;
-use crate::fetch::{Counters, blocking};
+use crate::fetch::{Counters, Reuse, blocking};
 use crate::metrics::FsCounters;
 use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{BlobReader, Options, Store};
@@ -42,6 +42,7 @@ mod loaded;
 mod paths;
 mod residency;
 mod saved;
+mod seeding;
 mod summary;
 mod timer;
 
@@ -131,8 +132,9 @@ impl Instance {
             }
         };
         let deadline = spec.config.request_deadline();
+        let has_snapshotter = renewal.is_some();
         // All images of a node have the same bucket, and each falls back on its own repository. So they share no unverified data.
-        let has_fallback = renewal.is_some() && spec.config.backend.store().is_some();
+        let has_fallback = has_snapshotter && spec.config.backend.store().is_some();
         let options = RouteOptions { deadline, pools, renewal, ..RouteOptions::default() };
         let route =
             Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
@@ -143,6 +145,8 @@ impl Instance {
         };
         let mut store = store.image(reading, Arc::new(Counters::default()));
         store.context.own_scope = has_fallback.then(|| cache::Scope::of(&spec.source.to_string_lossy()));
+        let repository = route.repository().filter(|_| store.context.dir.path().is_some());
+        store.context.reuse = repository.map(|name| Arc::new(Reuse::new(cache::Scope::of(&name), has_snapshotter)));
         let stop = CancellationToken::new();
         let load = |bootstrap| Loaded::open(bootstrap, &spec.source, &store, &route, stop.child_token());
         let residency = Residency::new(file, bootstrap.map(load).transpose()?);
@@ -310,7 +314,8 @@ impl Instance {
     /// Returns the state that a successor continues from.
     pub(crate) fn progress(&self) -> Progress {
         let progress = *lock(&self.progress);
-        Progress { unread: progress.unread && self.store.counters().reads.get() == 0, ..progress }
+        let unread = progress.unread && self.store.counters().reads.get() == 0;
+        Progress { unread, reused: self.store.context.reused.get(), ..progress }
     }
 
     /// Returns whether the progress has changed since the last call.
@@ -324,6 +329,7 @@ impl Instance {
         // A start may have begun since the save, and its remainder would make a poor profile.
         let unread = progress.unread && progress.containers.unwrap_or(0) == 0;
         *lock(&self.progress) = Progress { unread, ..progress };
+        self.store.context.reused.add(progress.reused);
         if progress.containers == Some(0) {
             self.residency.close_file();
         }

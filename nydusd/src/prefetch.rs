@@ -6,6 +6,7 @@
 //! | [`related`] | the first read of a file | libraries and modules that the file will load |
 //! | [`readahead`] | a miss | the following chunks of the blob |
 //! | [`large_files`] | a long sequential read | as much of the file as fills the link |
+//! | [`reuse`] | the mount | what other versions of the image have cached, from the disk |
 //! | [`completion`] | long use | all that is missing |
 //!
 //! They coordinate through the [`Forecast`]. The [`Recorder`] writes the profile for the next start.
@@ -22,6 +23,7 @@ pub(crate) mod profile;
 pub(crate) mod readahead;
 mod recorder;
 pub(crate) mod related;
+pub(crate) mod reuse;
 mod stages;
 pub(crate) mod startup;
 mod window;

@@ -15,7 +15,7 @@ use nydus_rafs::BlobId;
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, ChunkState};
 use crate::fetch::{Counters, Fetcher, ReadError};
 use crate::prefetch::Prefetcher;
-use crate::prefetch::readahead::ReadAhead;
+use crate::prefetch::readahead::{ReadAhead, continues_file};
 use crate::trace::TRACE;
 pub use store::{Options, Store};
 
@@ -109,7 +109,10 @@ impl BlobReader {
             _ => {}
         }
         // If a hit in memory counted, each would move the read-ahead window by one chunk, with a request of its own.
-        let waits = chunks.clone().any(|at| cached.state(at) != ChunkState::Ready && !cached.is_in_memory(at));
+        let is_cached = |at| cached.state(at) == ChunkState::Ready || cached.is_in_memory(at);
+        // The neighbours of a small file from a donor are what the old version has not needed.
+        let is_at_hand = |at| self.fetcher.has_donor(at) && !continues_file(cached.layout.chunk(at));
+        let waits = chunks.clone().any(|at| !is_cached(at) && !is_at_hand(at));
         let miss = self.prefetcher.on_miss(&self.readahead, chunks.clone(), waits);
         let mut fetched = Ok(ChunkBytes::new());
         if missing > 0 {

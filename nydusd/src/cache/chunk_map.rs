@@ -50,14 +50,16 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nydus_host::input;
 use nydus_rafs::{Algorithm, BlobId, Chunk, Digest};
 
 use super::identity::{Identity, Scope};
+use super::provenance::ChunkKey;
 
 const MAGIC: [u8; 8] = *b"SHOALRDY";
 const VERSION: u32 = 1;
 const HEADER: usize = 128;
-const RECORD: usize = 64;
+pub(super) const RECORD: usize = 64;
 /// Four times the 2^24 chunks that a blob can have. A longer map is discarded.
 const MAX_RECORDS: u64 = 4 << 24;
 /// Maps with fewer records are not compacted when they are opened.
@@ -297,22 +299,11 @@ impl ChunkMap {
 
     /// Calls `each` with every record in the order of writing.
     fn scan(&self, mut each: impl FnMut(Record, u32)) -> io::Result<()> {
-        let end = self.end.load(Ordering::Acquire);
-        let mut at = HEADER as u64;
-        let mut buffer = vec![0; RECORD * BATCH];
-        while at < end {
-            let read = read_full(&self.file, &mut buffer, at)?;
-            for (n, record) in buffer[..read].chunks_exact(RECORD).enumerate() {
-                if let Some((decoded, session)) = decode(&self.blob, record, at + (n * RECORD) as u64) {
-                    each(decoded, session);
-                }
+        read_records(&self.file, self.end.load(Ordering::Acquire), |bytes, at| {
+            if let Some((record, session)) = decode(&self.blob, bytes, at) {
+                each(record, session);
             }
-            if read < buffer.len() {
-                break;
-            }
-            at += read as u64;
-        }
-        Ok(())
+        })
     }
 
     /// Returns the records by plain offset. Of overlapping records the latest wins.
@@ -381,6 +372,39 @@ impl ChunkMap {
         }
         Ok(())
     }
+}
+
+/// Returns the plain offsets of the wanted chunks in a map that another process may have open.
+pub(super) fn search(
+    path: &Path,
+    blob: &BlobId,
+    is_wanted: impl Fn(&ChunkKey) -> bool,
+) -> io::Result<Vec<(u64, ChunkKey)>> {
+    let (file, len) = input::open(path)?;
+    let mut found = Vec::new();
+    read_records(&file, len.min(MAX_RECORDS * RECORD as u64), |bytes, at| {
+        let key = u64_at(bytes, 16).to_le_bytes();
+        // Spares the others the checksum.
+        if is_wanted(&key) {
+            found.extend(decode(blob, bytes, at).map(|(record, _)| (record.plain.start, key)));
+        }
+    })?;
+    Ok(found)
+}
+
+/// Calls `each` with the bytes and the offset of every record, until a batch has reached `end`.
+fn read_records(file: &File, end: u64, mut each: impl FnMut(&[u8], u64)) -> io::Result<()> {
+    let mut buffer = vec![0; RECORD * BATCH];
+    for at in (HEADER as u64..end).step_by(buffer.len()) {
+        let read = read_full(file, &mut buffer, at)?;
+        for (n, record) in buffer[..read].chunks_exact(RECORD).enumerate() {
+            each(record, at + (n * RECORD) as u64);
+        }
+        if read < buffer.len() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the keys in `all` whose bytes overlap `plain`.

@@ -38,7 +38,7 @@ use super::layout::MAX_PLAIN;
 use super::state::millis;
 
 /// Copies of one blob in a directory. Further users read through memory.
-const MAX_COPIES: u32 = 16;
+pub(super) const MAX_COPIES: u32 = 16;
 const OWNER_ATTRIBUTE: &str = "user.shoal.owner";
 /// The logged reason for an invalidation after a foreign write.
 pub(super) const MODIFIED: &str = "another program changed it";

@@ -1,4 +1,4 @@
-//! Counts what eviction costs.
+//! Counts what eviction costs, and what reuse saves.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use super::ranges;
 pub(crate) struct Total(AtomicU64);
 
 impl Total {
-    pub(super) fn add(&self, bytes: u64) {
+    pub(crate) fn add(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -29,6 +29,8 @@ pub(crate) struct History {
     pub(crate) refetched: Total,
     /// Fetched without room in the cache.
     pub(crate) uncached: Total,
+    /// Copied from donors.
+    pub(crate) reused: Total,
     /// The plain bytes that were ever evicted from the blobs of mounted images, merged.
     ranges: Mutex<HashMap<BlobId, Vec<Range<u64>>>>,
 }

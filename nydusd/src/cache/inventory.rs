@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::provenance::{DONOR, REUSED};
 use super::state::millis;
 use super::usage::is_digest;
 
@@ -90,7 +91,8 @@ fn list(dir: &Path) -> io::Result<Vec<(String, Metadata)>> {
 fn parse(name: &str) -> Option<(&str, &str, Kind)> {
     let is_copy =
         |suffix: &str| suffix.is_empty() || suffix.strip_prefix('.').is_some_and(|n| n.parse::<u32>().is_ok());
-    match (name.rsplit_once(".blob.data"), name.rsplit_once(".chunk_map"), name.split_once(".table")) {
+    let other = [".table", DONOR, REUSED].into_iter().find_map(|extension| name.split_once(extension));
+    match (name.rsplit_once(".blob.data"), name.rsplit_once(".chunk_map"), other) {
         (Some((stem, copy)), ..) if is_copy(copy) => Some((stem, copy, Kind::Data)),
         (Some((stem, ".chunk_map")), ..) => Some((stem, "", Kind::ForeignMap)),
         (_, Some((stem, copy)), _) if is_copy(copy) => Some((stem, copy, Kind::Map)),
@@ -109,7 +111,9 @@ mod tests {
         assert_eq!(parse("x.y.blob.data.2"), Some(("x.y", ".2", Kind::Data)));
         assert_eq!(parse("x.chunk_map.2"), Some(("x", ".2", Kind::Map)));
         assert_eq!(parse("x.blob.data.chunk_map"), Some(("x", "", Kind::ForeignMap)));
-        assert_eq!(parse(&format!("{id}.table.Qx3")), Some((id.as_str(), "", Kind::Other)));
+        for extension in ["table.Qx3", "donor.Qx3", "reused"] {
+            assert_eq!(parse(&format!("{id}.{extension}")), Some((id.as_str(), "", Kind::Other)));
+        }
         for name in [&id, &format!("{id}.blob.meta"), "prices.table", "x.blob.data.bak"] {
             assert_eq!(parse(name), None, "{name}");
         }

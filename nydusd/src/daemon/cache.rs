@@ -16,7 +16,7 @@ use nydus_registry::Route;
 
 use super::{Daemon, Inner};
 use crate::api::cache::{
-    BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
+    BlobReport, CacheChange, DirectoryReport, FullCacheReport, ImageReport, Prune, Pruned, Verification, Verify,
 };
 use crate::cache::{Availability, CacheDir, Images};
 use crate::instance::Instance;
@@ -137,7 +137,7 @@ impl Daemon {
     }
 
     /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
-    pub(crate) fn cache_report(&self, contents: bool) -> io::Result<CacheReport> {
+    pub(crate) fn cache_report(&self, contents: bool) -> io::Result<FullCacheReport> {
         let describe = |image: Arc<Instance>| {
             let blobs = image.blob_sizes().map(|(blob, size)| (blob.to_string(), size)).collect();
             let report = ImageReport { source: image.route().place(), containers: image.containers(), blobs };
@@ -164,7 +164,12 @@ impl Daemon {
                 complete,
             })
         };
-        Ok(CacheReport { directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()? })
+        let images = self.0.namespace.all();
+        Ok(FullCacheReport {
+            directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,
+            reused_bytes: self.directories().values().map(|dir| dir.history().reused.get()).sum(),
+            reused: images.iter().map(|image| (image.mountpoint().to_owned(), image.progress().reused)).collect(),
+        })
     }
 
     /// Blocks.

@@ -15,17 +15,21 @@ use tokio::sync::OnceCell;
 use super::error::ReadError;
 use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
 use super::recovery::Recovery;
+use super::reuse::BlobReuse;
 use super::source::Source;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
 use crate::cache::{
-    CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Fill, InflightChunk, is_verbatim, ranges,
+    CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Event, Fill, InflightChunk, is_verbatim,
+    ranges,
 };
 
 /// Concurrent requests of one call.
 const MAX_CONCURRENT: usize = 8;
 /// A reader waits this long for a prefetch that it has joined, and then fetches the chunk on demand.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+/// A reader waits this long for the scan of the donors, and then asks the network meanwhile.
+const SCAN_PATIENCE: Duration = Duration::from_millis(20);
 /// Tries of a read that gets 403 beside prefetch, and the growth of the pause between them.
 const MAX_FORBIDDEN: u32 = 6;
 const FORBIDDEN_PAUSE: Duration = Duration::from_millis(250);
@@ -41,6 +45,9 @@ pub(crate) struct Fetcher {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) queue: Arc<FetchQueue>,
     pub(super) recovery: Arc<Recovery>,
+    reuse: Option<Arc<BlobReuse>>,
+    /// Set by the first response.
+    has_fetched: AtomicBool,
     table: Table,
     cached: OnceCell<CachedBlob>,
     fetches_whole: AtomicBool,
@@ -66,6 +73,8 @@ impl Fetcher {
         let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
         Ok(Arc::new(Self {
             info: info.clone(),
+            reuse: BlobReuse::new(&context, &info.id, &source).map(Arc::new),
+            has_fetched: false.into(),
             context,
             source,
             queue,
@@ -104,11 +113,36 @@ impl Fetcher {
         // The blob is asked for even during a recovery: it may be back, and the other layer may be false.
         let outcome = tokio::select! {
             biased;
-            outcome = self.fetch_beside_prefetch(cached, chunks.clone()) => outcome,
+            outcome = self.fetch_beside_scan(cached, chunks.clone()) => outcome,
             Some(recovered) = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
         };
         let Err(error) = outcome else { return outcome };
         self.recover_after(&error, cached, chunks, Urgency::Demand).await.ok_or(error)
+    }
+
+    /// Starts over if a late scan finds a donor: the registry may be down.
+    async fn fetch_beside_scan(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        chunks: Range<usize>,
+    ) -> Result<ChunkBytes, ReadError> {
+        if let Some(reuse) = &self.reuse
+            && tokio::time::timeout(SCAN_PATIENCE, reuse.image.donors()).await.is_err()
+        {
+            let finds_donor = async || {
+                let donors = reuse.image.donors().await;
+                cached.chunks(chunks.clone()).iter().any(|chunk| donors.has(chunk))
+            };
+            tokio::select! {
+                outcome = Box::pin(self.fetch_beside_prefetch(cached, chunks.clone())) => {
+                    if outcome.is_ok() || !finds_donor().await {
+                        return outcome;
+                    }
+                }
+                true = finds_donor() => {}
+            }
+        }
+        self.fetch_beside_prefetch(cached, chunks).await
     }
 
     /// Some servers limit concurrent requests with 403, so that is not final while prefetch gets bytes.
@@ -170,10 +204,11 @@ impl Fetcher {
 
     async fn fetch_claimed(self: &Arc<Self>, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
         let (valid, missing) = self.revalidate(cached, claims);
+        let (reused, missing) = self.take_from_donors(cached, missing, None);
         let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
         let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Urgency::Demand, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
-        Ok(fetched.into_iter().flatten().chain(valid).collect())
+        Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
     }
 
     /// Queues the missing ones of `chunks` in requests of at most `max` stored bytes, and returns when those are done.
@@ -221,6 +256,7 @@ impl Fetcher {
         permit: Option<Permit>,
     ) -> Result<(), ReadError> {
         let (cached, priority) = (self.cached().await?, mirror_priority(permit.as_ref()));
+        self.copy_from_donors(&group, permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class)).await;
         let signal = DemandSignal::new(priority.clone());
         let claim = |at| if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) { Some(claim) } else { None };
         let mut claims: Vec<Claim> =
@@ -252,6 +288,76 @@ impl Fetcher {
         }
     }
 
+    /// Returns whether a donor is known to have a chunk. Never waits.
+    pub(crate) fn has_donor(&self, at: usize) -> bool {
+        self.reuse
+            .as_ref()
+            .zip(self.try_cached())
+            .is_some_and(|(reuse, cached)| reuse.has_donor(cached.layout.chunk(at)))
+    }
+
+    /// Prefetches those of `chunks` that donors have.
+    pub(crate) async fn copy_from_donors(self: &Arc<Self>, chunks: &[usize], class: FetchPriority) {
+        let Some((reuse, cached)) = self.reuse.as_ref().zip(self.try_cached()) else { return };
+        let donors = reuse.image.donors().await;
+        let is_offered =
+            |&at: &usize| cached.is_missing(at) && donors.has(cached.layout.chunk(at)) && !cached.is_in_memory(at);
+        let offered: Vec<usize> = chunks.iter().copied().filter(is_offered).collect();
+        if offered.is_empty() || !reuse.may_prefetch().await {
+            return;
+        }
+        let fetcher = self.clone();
+        let cached = cached.clone();
+        let copy = move || {
+            // One claim at a time, so that a reader waits for no chunk but its own.
+            for at in offered {
+                let ClaimResult::Claimed(claim) = cached.claim(at, &DemandSignal::default()) else { continue };
+                let (_, missing) = fetcher.revalidate(&cached, vec![claim]);
+                if class == FetchPriority::Completion {
+                    cached.layout.slot(at).note(Event::Completed);
+                }
+                fetcher.take_from_donors(&cached, missing, Some(class));
+            }
+        };
+        blocking(copy).await;
+    }
+
+    /// Returns the chunks that donors had, and the other claims. A reader has no `class`. Blocks.
+    fn take_from_donors(
+        &self,
+        cached: &CachedBlob,
+        claims: Vec<Claim>,
+        class: Option<FetchPriority>,
+    ) -> (ChunkBytes, Vec<Claim>) {
+        match &self.reuse {
+            Some(reuse) => reuse.take(cached, claims, |plain| self.fill(class, plain)),
+            None => (ChunkBytes::new(), claims),
+        }
+    }
+
+    /// Makes the blob a donor if its repository has it. The wait for that answer does not keep the cache files open.
+    pub(crate) fn offer(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
+        let fetcher = Arc::downgrade(self);
+        let reuse = self.reuse.clone().filter(|_| self.context.dir.keeps_files());
+        async move {
+            if let Some(reuse) = reuse
+                && reuse.is_of_repository().await
+                && let Some(fetcher) = fetcher.upgrade()
+            {
+                blocking(move || fetcher.try_cached().into_iter().for_each(|cached| reuse.offer(cached))).await;
+            }
+        }
+    }
+
+    /// Decides how `plain` more bytes are written.
+    fn fill(&self, class: Option<FetchPriority>, plain: u64) -> Fill {
+        match class {
+            Some(class) if class >= FetchPriority::Bulk => Fill::Background,
+            _ if self.filled.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
+            _ => Fill::Streamed,
+        }
+    }
+
     async fn transfer(
         self: &Arc<Self>,
         cached: &CachedBlob,
@@ -261,13 +367,13 @@ impl Fetcher {
     ) -> Result<ChunkBytes, ReadError> {
         let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
-        let fill = match permit {
-            Some(permit) if permit.class >= FetchPriority::Bulk => Fill::Background,
-            _ if self.filled.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
-            _ => Fill::Streamed,
-        };
+        let fill = self.fill(permit.map(|permit| permit.class), plain);
         let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, fill };
-        transfer.run(claims, || self.fetch_whole(cached)).await
+        let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
+        if !self.has_fetched.swap(true, Ordering::Relaxed) {
+            self.context.runtime.spawn(self.offer());
+        }
+        Ok(fetched)
     }
 
     /// Checks unverified chunks in the cache file. Returns the valid ones, and the claims that remain to be fetched.

@@ -32,6 +32,9 @@ pub(crate) trait Source: Debug + Send + Sync {
         Box::pin(async { false })
     }
 
+    /// Returns whether the image's own repository has served `blob`, or does so now.
+    fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool>;
+
     fn read<'r>(
         &'r self,
         blob: &'r BlobId,
@@ -74,6 +77,10 @@ impl Source for Route {
 
     fn is_refused<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
         Box::pin(async { self.confirm(blob).await.is_err_and(|error| error.is_missing() || error.is_denied()) })
+    }
+
+    fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
+        Box::pin(self.serves(blob))
     }
 
     fn read<'r>(

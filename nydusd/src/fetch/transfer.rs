@@ -16,9 +16,10 @@ use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
 
-use super::counters::Counters;
+use super::counters::{Counter, Counters};
 use super::error::ReadError;
 use super::queue::{FetchPriority, FetchQueues, Permit};
+use super::reuse::Reuse;
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Scope, Stored, is_verbatim, ranges};
@@ -39,6 +40,10 @@ pub(crate) struct FetchContext {
     pub(crate) max_request: u64,
     /// Replaces the scope of the image's source.
     pub(crate) own_scope: Option<Scope>,
+    /// `None` if the image is not from a registry.
+    pub(crate) reuse: Option<Arc<Reuse>>,
+    /// Plain bytes that the image has taken from donors.
+    pub(crate) reused: Arc<Counter>,
 }
 
 impl FetchContext {

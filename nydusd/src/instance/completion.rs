@@ -8,9 +8,9 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use tokio::sync::Semaphore;
 
-use super::{Instance, Loaded};
+use super::{Instance, Loaded, seeding};
 use crate::fetch::blocking;
-use crate::prefetch::completion;
+use crate::prefetch::{completion, reuse};
 
 /// The longest time between two looks at whether containers run.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,6 +26,8 @@ pub(super) struct UseTimer {
     next_sample: Option<Instant>,
     is_running: bool,
     has_failed: bool,
+    /// This process has begun to have the mirrors seeded.
+    seeds: bool,
 }
 
 impl UseTimer {
@@ -46,8 +48,12 @@ impl Instance {
     /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
     pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
         let runtime = &self.store.context.runtime;
+        let is_completed = lock(&self.progress).completed;
+        if is_completed && !std::mem::replace(&mut lock(&self.use_timer).seeds, true) {
+            runtime.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
+        }
         let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
-        let Some(after) = after.filter(|_| !lock(&self.progress).completed) else { return };
+        let Some(after) = after.filter(|_| !is_completed) else { return };
         let is_used = || self.containers().is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()));
         if self.store.context.dir.keeps_files()
             && lock(&self.use_timer).is_due(now, Duration::from_secs(after.into()), is_used)
@@ -71,6 +77,7 @@ impl Instance {
         let fetch = async {
             let loaded = blocking(move || instance.load()).await.ok_or_else(|| "nydusd is stopping".to_owned())?;
             let loaded = loaded.map_err(|error| error.to_string())?;
+            reuse::before_completion(&Arc::new(self.image(&loaded))).await;
             let blobs: Vec<_> = loaded.fetchers().cloned().collect();
             let outcome = completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await;
             outcome.map_err(|error| text::report(&error))?;

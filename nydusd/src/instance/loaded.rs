@@ -12,7 +12,7 @@ use super::InstanceError;
 use super::paths::Paths;
 use crate::cache::CacheError;
 use crate::fetch::{Fetcher, Table};
-use crate::prefetch::Prefetcher;
+use crate::prefetch::{Prefetcher, reuse};
 use crate::reader::{BlobReader, Store};
 
 /// An image's bootstrap, and its readers with their chunk tables and cache files. The image is not unloaded while this is shared.
@@ -41,6 +41,7 @@ impl Loaded {
             .map_err(|source| CacheError::Directory { dir: store.dir().to_owned(), source })?;
         let mut store = store.clone();
         store.prefetcher = Arc::new(store.prefetcher.renewed());
+        store.context.reuse = store.context.reuse.map(|reuse| Arc::new(reuse.renewed()));
         let mut blobs = Vec::new();
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
             let damaged = |error| InstanceError::Bootstrap { path: source.to_owned(), source: error };
@@ -48,14 +49,20 @@ impl Loaded {
             let table = Table::of(info, known, source, &store.context, route);
             blobs.push(store.blob(info, table, route.clone())?);
         }
-        Ok(Self {
+        let loaded = Self {
             bootstrap: Arc::new(bootstrap),
             blobs,
             prefetcher: store.prefetcher,
             stop,
             prefetches: AtomicBool::new(false),
             paths: OnceLock::new(),
-        })
+        };
+        if store.context.reuse.is_some() {
+            let bootstrap = loaded.bootstrap.clone();
+            let fetchers = Vec::from_iter(loaded.fetchers().cloned());
+            store.context.runtime.spawn_blocking(move || reuse::scan(&bootstrap, &fetchers));
+        }
+        Ok(loaded)
     }
 
     pub(super) fn fetchers(&self) -> impl Iterator<Item = &Arc<Fetcher>> {

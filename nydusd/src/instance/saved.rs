@@ -37,6 +37,8 @@ pub(crate) struct Progress {
     pub(super) completed: bool,
     /// The size of its cache files, if it was complete when it was unloaded.
     pub(super) complete_size: Option<u64>,
+    /// Plain bytes that it has taken from donors.
+    pub(crate) reused: u64,
 }
 
 impl SavedSpec {

@@ -20,8 +20,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use nydus_host::{input, private};
-use nydus_rafs::{Algorithm, Chunk};
+use nydus_rafs::Algorithm;
 use tempfile::NamedTempFile;
+
+pub(crate) use crate::cache::{ChunkKey, key};
 
 const MAX_RUNS: usize = 3;
 /// Chunks of one run: 256 KiB.
@@ -32,13 +34,6 @@ const MAX_FILE_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
 
 const MAGIC: &[u8; 8] = b"shoalprf";
 const VERSION: u32 = 1;
-
-/// The first bytes of a chunk's digest.
-pub(crate) type ChunkKey = [u8; 8];
-
-pub(crate) fn key(chunk: &Chunk) -> Option<ChunkKey> {
-    chunk.digest?.0.first_chunk().copied()
-}
 
 /// The chunks that one start read, in order.
 pub(crate) type Run = Vec<ChunkKey>;

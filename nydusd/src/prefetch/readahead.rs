@@ -135,7 +135,7 @@ impl Miss<'_> {
 
 /// Guesses whether the next chunk belongs to the same file. All chunks of a file but the last have the image's chunk size, which is a
 /// power of two.
-pub(super) fn continues_file(chunk: &Chunk) -> bool {
+pub(crate) fn continues_file(chunk: &Chunk) -> bool {
     chunk.plain_len().is_power_of_two() && chunk.plain_len() >= BLOCK
 }
 

@@ -4,18 +4,20 @@
 //! 2. The blob that `optimize` made.
 //! 3. The files that the mount names, or else the image's prefetch table, which `nydusify convert` fills with a predicted start.
 //! 4. Bulk prefetch: the parts of these that exceed the limits of a start, and whole blobs if configured.
+//!
+//! Beside them, [`reuse`] copies what other versions of the image have cached.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{FutureExt as _, join_all};
+use futures::future::{FutureExt as _, join, join_all};
 use nydus_rafs::FormatError;
 
 use super::forecast::Forecast;
 use super::image::{BlobRange, Image};
 use super::profile::{self, Ranks};
-use super::{bulk, bulk_list, file_list, startup};
-use crate::fetch::{ChunkRef, Fetcher};
+use super::{bulk, bulk_list, file_list, reuse, startup};
+use crate::fetch::{ChunkRef, FetchPriority, Fetcher};
 
 /// Delays the prefetch table while the profile predicts every read: its bytes would only compete with the start.
 const TABLE_DELAY: Duration = Duration::from_secs(5);
@@ -33,6 +35,14 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope
     if image.cache_dir.is_none() {
         return;
     }
+    let copy = {
+        let image = image.clone();
+        async move { image.stop.run_until_cancelled(reuse::after_mount(&image)).await }
+    };
+    join(fetch(image, forecast, scope), copy).await;
+}
+
+async fn fetch(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope) {
     let (stop, config) = (image.stop.clone(), image.config);
     let rest = stop.run_until_cancelled(with_shared_profile(&image, &forecast, scope)).await;
     // Bulk prefetch may take hours, and does not need the bootstrap.
@@ -116,10 +126,16 @@ impl Stages<'_> {
             tracing::debug!(%error, "chunk table not loaded yet");
         }
         let chunks = self.image.compute(move |image| ranked(image, &ranks)).await;
-        let Some((blob, _)) = chunks.first() else { return false };
+        let Some((blob, _)) = chunks.first().cloned() else { return false };
+        let (mut offered, chunks) = reuse::split(chunks).await;
         self.warm_up(&chunks);
         blob.context.counters.prefetch_began.mark_once();
-        startup::stream(&chunks, self.forecast, rate).await;
+        join(startup::stream(&chunks, self.forecast, rate), reuse::copy(&offered, FetchPriority::Startup)).await;
+        // Their donors have lost them.
+        offered.retain(|(blob, at)| blob.try_cached().is_some_and(|cached| cached.is_missing(*at)));
+        if !offered.is_empty() {
+            startup::stream(&offered, self.forecast, rate).await;
+        }
         blob.context.counters.prefetch_ended.mark();
         true
     }

@@ -65,13 +65,30 @@ impl Store {
     fn new(dir: CacheDir, runtime: Handle) -> Self {
         let Options { deadline, readahead, amplify } = Options::default();
         let (dir, queues, counters) = (Arc::new(dir), Arc::default(), Arc::default());
-        let context = FetchContext { dir, queues, runtime, counters, deadline, max_request: amplify, own_scope: None };
+        let context = FetchContext {
+            dir,
+            queues,
+            runtime,
+            counters,
+            deadline,
+            max_request: amplify,
+            own_scope: None,
+            reuse: None,
+            reused: Arc::default(),
+        };
         Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
     }
 
     /// Returns a store for another image, which shares the directory and the fetch queues.
     pub fn image(&self, Options { deadline, readahead, amplify }: Options, counters: Arc<Counters>) -> Self {
-        let context = FetchContext { counters, deadline, max_request: amplify, ..self.context.clone() };
+        let context = FetchContext {
+            counters,
+            deadline,
+            max_request: amplify,
+            reuse: None,
+            reused: Arc::default(),
+            ..self.context.clone()
+        };
         Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
     }
 

@@ -8,6 +8,7 @@ mod kills;
 mod layers;
 mod model;
 mod prefetching;
+mod reuse;
 mod sharing;
 mod streaming;
 

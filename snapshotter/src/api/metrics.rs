@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
-use nydusd::api::cache::{CacheReport, DirectoryReport};
+use nydusd::api::cache::{DirectoryReport, FullCacheReport};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -83,7 +83,7 @@ impl Metrics {
     pub(super) fn text_with(
         &self,
         daemons: &[Report],
-        counters: &[(String, CacheReport)],
+        counters: &[(String, FullCacheReport)],
         failures: &[FailedReads],
         complete: &BTreeMap<String, bool>,
         cache: &Cache,
@@ -139,7 +139,7 @@ impl Metrics {
     }
 }
 
-fn register_cache(registry: &mut Registry, reports: &[(String, CacheReport)]) {
+fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]) {
     let mut register = |name: &str, help: &str, value: fn(&DirectoryReport) -> u64| {
         let family = Family::<_, Counter>::default();
         for (daemon, report) in reports {
@@ -150,6 +150,15 @@ fn register_cache(registry: &mut Registry, reports: &[(String, CacheReport)]) {
     register("nydusd_cache_evicted_bytes", "Disk space freed by eviction and pruning", |dir| dir.evicted_bytes);
     register("nydusd_cache_refetched_bytes", "Data fetched again after its eviction", |dir| dir.refetched_bytes);
     register("nydusd_cache_uncached_bytes", "Data fetched but not cached, for lack of room", |dir| dir.uncached_bytes);
+    let reused = Family::<_, Counter>::default();
+    for (daemon, report) in reports {
+        reused.get_or_create(&[("daemon_id", daemon.clone())]).inc_by(report.reused_bytes);
+    }
+    registry.register(
+        "nydusd_cache_reused_bytes",
+        "Data copied from another version of an image instead of fetched",
+        reused,
+    );
     let directories = reports.iter().flat_map(|(_, report)| &report.directories);
     if let Some(quota) = directories.filter_map(|directory| directory.limits.quota).min() {
         registry.register("nydusd_cache_quota_bytes", "Quota of the node's chunk cache", ConstGauge::new(quota));

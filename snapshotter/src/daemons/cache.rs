@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::http::Method;
 use nydus_host::space::Limits;
-use nydusd::api::cache::{CacheChange, CacheReport};
+use nydusd::api::cache::{CacheChange, FullCacheReport};
 use nydusd::api::client::{Client, ClientError};
 
 use super::{Daemon, Daemons, Inner, Owner, template};
@@ -61,7 +61,7 @@ impl Daemons {
     }
 
     /// Returns the cache counters of the daemons that respond, by name.
-    pub(crate) async fn cache_counters(&self) -> Vec<(String, CacheReport)> {
+    pub(crate) async fn cache_counters(&self) -> Vec<(String, FullCacheReport)> {
         let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
             let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
             let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
@@ -73,7 +73,7 @@ impl Daemons {
     /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved. Blocks.
     pub(crate) fn completeness(
         &self,
-        reports: &[(String, CacheReport)],
+        reports: &[(String, FullCacheReport)],
     ) -> Result<BTreeMap<String, bool>, SnapshotError> {
         let mut all = BTreeMap::new();
         for (daemon, report) in reports {
@@ -180,7 +180,7 @@ impl Inner {
 }
 
 /// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
-async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
+async fn counters(client: &Client) -> Result<FullCacheReport, ClientError> {
     let (method, path) = (Method::GET, "/api/v1/cache?contents=false");
     let report = client.raw(method.clone(), path, Bytes::new()).await?;
     serde_json::from_value(report).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use futures::future::join;
 use futures::stream::{FuturesUnordered, TryStreamExt};
 
 use crate::cache::{ChunkBytes, ClaimResult, DemandSignal};
 use crate::fetch::{ChunkRequest, FetchPriority, ReadError, merge};
 use crate::prefetch::forecast::Forecast;
 use crate::prefetch::image::BlobRange;
+use crate::prefetch::reuse;
 
 /// Unneeded stored bytes between two chunks of one request.
 const GAP: u64 = 128 << 10;
@@ -55,10 +57,11 @@ impl RelatedFetcher {
             let cached = blob.cached().await?;
             wanted.extend(cached.absent(cached.layout.covering(plain)).map(|at| (blob.clone(), at)));
         }
+        let (offered, wanted) = reuse::split(wanted).await;
         let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
         let fits = |request: &ChunkRequest| room.checked_sub(request.stored).inspect(|left| room = *left).is_some();
         let requests = merge(&wanted, GAP).into_iter().take_while(fits).map(|request| self.send(request, priority));
-        requests.collect::<FuturesUnordered<_>>().try_collect().await
+        join(requests.collect::<FuturesUnordered<_>>().try_collect(), reuse::copy(&offered, priority)).await.0
     }
 
     async fn send(

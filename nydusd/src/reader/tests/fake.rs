@@ -67,6 +67,10 @@ impl Source for Fake {
         self.whole_pieces
     }
 
+    fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
+        Box::pin(async { self.blobs.lock().unwrap().contains_key(blob) })
+    }
+
     fn read<'r>(
         &'r self,
         blob: &'r BlobId,

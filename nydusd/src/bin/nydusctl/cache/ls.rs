@@ -81,13 +81,24 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
     let total = Cached::of(survey, all.iter().copied());
 
-    let row = |id: &str, name: &str, size: String, cached: &Cached, [containers, complete]: [String; 2]| {
+    let row = |id: &str, name: &str, size: String, cached: &Cached, [containers, complete, reused]: [String; 3]| {
         let last_read = cached.last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
-        [id.into(), name.into(), size, bytes(cached.nydusd), bytes(cached.mirror), last_read, containers, complete]
+        [
+            id.into(),
+            name.into(),
+            size,
+            bytes(cached.nydusd),
+            bytes(cached.mirror),
+            last_read,
+            containers,
+            complete,
+            reused,
+        ]
     };
     let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, Default::default());
-    let mut rows =
-        vec![["ID", "IMAGE", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "CONTAINERS", "COMPLETE"].map(String::from)];
+    let mut rows = vec![
+        ["ID", "IMAGE", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "CONTAINERS", "COMPLETE", "REUSED"].map(String::from),
+    ];
     let mut images = Vec::new();
     for image in &survey.images {
         // CRI adds a name with the digest to each tag.
@@ -101,13 +112,14 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             names.next().map_or("-", String::as_str),
             bytes(image.size),
             &cached,
-            [containers, complete],
+            [containers, complete, bytes(image.reused)],
         ));
-        rows.extend(names.map(|name| ["", name, "", "", "", "", "", ""].map(String::from)));
+        rows.extend(names.map(|name| ["", name, "", "", "", "", "", "", ""].map(String::from)));
         images.push(json!({
             "id": image.id, "names": image.names, "digests": image.digests, "size": image.size,
             "nydusd": cached.nydusd, "mirror": cached.mirror, "last_read": cached.last_read,
             "complete": image.complete, "containers": image.containers, "snapshots": image.snapshots, "blobs": image.blobs,
+            "reused": image.reused,
         }));
     }
     let mut sources = Vec::new();
@@ -218,12 +230,14 @@ mod tests {
 
     #[test]
     fn shared_blobs_count_once_in_totals() {
-        let listed = list(&Survey::example(&[("one:1 one@sha256:1 alias:1", "abc", 2), ("two:1", "cd", 0)]), 1300);
+        let mut survey = Survey::example(&[("one:1 one@sha256:1 alias:1", "abc", 2), ("two:1", "cd", 0)]);
+        survey.images[1].reused = Some(1 << 20);
+        let listed = list(&survey, 1300);
         let expected = "\
-ID  IMAGE                         SIZE   NYDUSD   MIRROR  LAST READ  CONTAINERS  COMPLETE
-1   one:1                            -  3.0 MiB  3.0 MiB  5 min ago           2         -
+ID  IMAGE                         SIZE   NYDUSD   MIRROR  LAST READ  CONTAINERS  COMPLETE   REUSED
+1   one:1                            -  3.0 MiB  3.0 MiB  5 min ago           2         -        -
     alias:1
-2   two:1                            -  2.0 MiB  2.0 MiB  5 min ago           0         -
+2   two:1                            -  2.0 MiB  2.0 MiB  5 min ago           0         -  1.0 MiB
     blob eeeeeeeeeeee (no image)        1.0 MiB  1.0 MiB  5 min ago
     total (shared blobs once)           5.0 MiB  5.0 MiB
 

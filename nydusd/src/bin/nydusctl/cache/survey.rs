@@ -50,6 +50,8 @@ pub(crate) struct Image {
     pub(crate) size: Option<u64>,
     /// Whether nydusd has all of it; `None` if it is unknown.
     pub(crate) complete: Option<bool>,
+    /// Plain bytes that it has copied from other versions since its mount; `None` if it is unknown.
+    pub(super) reused: Option<u64>,
     /// `None` if it is unknown.
     pub(crate) containers: Option<u32>,
     /// The snapshot keys of its containers.
@@ -264,6 +266,7 @@ impl Survey {
             blobs,
             size: None,
             complete: None,
+            reused: None,
             containers: Some(containers.len() as u32),
             snapshots: containers,
         }));
@@ -290,14 +293,18 @@ impl Survey {
 
     async fn ask_daemons(&mut self, mut sockets: Vec<PathBuf>, single: bool) {
         sockets.sort();
-        let calls = futures::stream::iter(sockets).map(async |socket| (Client::new(&socket).cache().await, socket));
+        let calls =
+            futures::stream::iter(sockets).map(async |socket| (Client::new(&socket).full_cache().await, socket));
         let mut answers = calls.buffered(MAX_CONCURRENT_CALLS);
         while let Some((answer, socket)) = answers.next().await {
             let at = socket.display();
             let (severity, text) = match answer.map_err(Silence::from) {
                 Ok(report) => {
                     self.answered += 1;
-                    report.directories.into_iter().for_each(|directory| self.add(&socket, single, directory));
+                    report
+                        .directories
+                        .into_iter()
+                        .for_each(|directory| self.add(&socket, single, directory, &report.reused));
                     self.daemons.push(socket);
                     continue;
                 }
@@ -316,7 +323,7 @@ impl Survey {
     }
 
     /// Adds one daemon's view of a directory.
-    fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport) {
+    fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport, reused: &BTreeMap<String, u64>) {
         let DirectoryReport { path, limits, disk, used, blobs, images, complete, .. } = directory;
         let mut server = Server { client: Client::new(socket).with_timeout(Duration::MAX), blobs: BTreeSet::new() };
         for (mountpoint, mounted) in images {
@@ -330,6 +337,7 @@ impl Survey {
             });
             self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
             self.images[at].complete = complete.get(&mountpoint).copied();
+            self.images[at].reused = reused.get(&mountpoint).copied();
             self.images[at].blobs.extend(mounted.blobs.keys().cloned());
             server.blobs.extend(mounted.blobs.into_keys());
         }

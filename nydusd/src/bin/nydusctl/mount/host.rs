@@ -115,6 +115,7 @@ pub(super) async fn mount(
     fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
     let work_dir = WorkDir::open(work_dir).await?;
     require_free()?;
+    let others = work_dir.states()?;
     let state = tempfile::Builder::new()
         .prefix("mount-")
         .permissions(private::directory_permissions())
@@ -123,6 +124,11 @@ pub(super) async fn mount(
         std::os::unix::fs::symlink(resolve(&dir)?, state.path().join("mountpoint"))?;
         private::write(&state.path().join("image.boot"), bootstrap)?;
         private::create_dir(&state.path().join("cache"))?;
+        // One of them may have another revision.
+        for (number, other) in others.iter().enumerate() {
+            let link = format!("cache/{}{number}", nydusd::cache::SIBLING);
+            std::os::unix::fs::symlink(other.join("cache"), state.path().join(link))?;
+        }
         anyhow::Ok(private::write(
             &state.path().join("nydusd.json"),
             configure(template, &image, &credential, state.path())?,

@@ -1,0 +1,142 @@
+//! Takes chunks from the cached blobs of an image's repository in place of the network, and offers the image's blobs in turn.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nydus_host::uncached;
+use nydus_rafs::{BlobId, Chunk};
+use tokio::sync::{OnceCell, watch};
+
+use super::source::Source;
+use super::transfer::{FetchContext, blocking};
+use crate::cache::{CachedBlob, ChunkBytes, Claim, Donors, Fill, Provenance, Scope, Stored};
+
+/// What the blobs of one loaded image have in common.
+#[derive(Debug)]
+pub(crate) struct Reuse {
+    pub(crate) repository: Scope,
+    /// A snapshotter mounts an image by its labels, and checks the repository in them only before the first container.
+    is_claimed: bool,
+    /// `None` until the first scan has ended.
+    donors: watch::Sender<Option<Arc<Donors>>>,
+}
+
+impl Reuse {
+    pub(crate) fn new(repository: Scope, is_claimed: bool) -> Self {
+        Self { repository, is_claimed, donors: watch::Sender::default() }
+    }
+
+    /// Returns the same for another load of the image.
+    pub(crate) fn renewed(&self) -> Self {
+        Self::new(self.repository, self.is_claimed)
+    }
+
+    pub(crate) fn set_donors(&self, donors: Donors) {
+        self.donors.send_replace(Some(Arc::new(donors)));
+    }
+
+    /// Waits for the first scan.
+    pub(crate) async fn donors(&self) -> Arc<Donors> {
+        let mut receiver = self.donors.subscribe();
+        let scanned = receiver.wait_for(Option::is_some).await.expect("the sender is borrowed");
+        scanned.clone().unwrap_or_default()
+    }
+
+    fn try_donors(&self) -> Option<Arc<Donors>> {
+        self.donors.borrow().clone()
+    }
+}
+
+/// The part of one blob in that.
+#[derive(Debug)]
+pub(crate) struct BlobReuse {
+    pub(crate) image: Arc<Reuse>,
+    blob: BlobId,
+    context: FetchContext,
+    source: Arc<dyn Source>,
+    provenance: Provenance,
+    /// The first answer to whether the repository has the blob.
+    is_served: OnceCell<bool>,
+    has_reused: AtomicBool,
+}
+
+impl BlobReuse {
+    /// `None` if the image has no repository or no cache directory.
+    pub(super) fn new(context: &FetchContext, blob: &BlobId, source: &Arc<dyn Source>) -> Option<Self> {
+        Some(Self {
+            image: context.reuse.clone()?,
+            blob: blob.clone(),
+            context: context.clone(),
+            source: source.clone(),
+            provenance: Provenance::new(context.dir.path()?, blob),
+            is_served: OnceCell::new(),
+            has_reused: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns whether a donor is known to have a chunk. Never waits.
+    pub(crate) fn has_donor(&self, chunk: &Chunk) -> bool {
+        self.image.donors.borrow().as_ref().is_some_and(|donors| donors.has(chunk))
+    }
+
+    /// Returns whether prefetch may take chunks. An image with a false label would otherwise move them into a blob that the next one can name.
+    pub(super) async fn may_prefetch(&self) -> bool {
+        let is_admitted = || !self.image.is_claimed || self.context.counters.reads.get() > 0;
+        is_admitted() || *self.is_served.get_or_init(|| self.is_of_repository()).await || is_admitted()
+    }
+
+    /// Returns whether the repository has served the blob, and asks it if that is not known.
+    pub(super) async fn is_of_repository(&self) -> bool {
+        let provenance = self.provenance.clone();
+        let repository = self.image.repository;
+        blocking(move || provenance.is_donor(repository)).await == Some(true) || self.source.serves(&self.blob).await
+    }
+
+    /// Makes the blob a donor, after [`Self::is_of_repository`]. Blocks.
+    pub(super) fn offer(&self, cached: &CachedBlob) {
+        if let Err(error) = self.provenance.offer(self.image.repository, cached.layout.chunks()) {
+            tracing::debug!(blob = %self.blob, %error, "cannot offer a blob to other versions of its image");
+        }
+    }
+
+    /// Completes the claims that donors have. Returns those chunks, and the other claims. `fill` gets a chunk's length. Blocks.
+    pub(super) fn take(
+        &self,
+        cached: &CachedBlob,
+        claims: Vec<Claim>,
+        fill: impl Fn(u64) -> Fill,
+    ) -> (ChunkBytes, Vec<Claim>) {
+        let mut taken = ChunkBytes::new();
+        let Some(donors) = self.image.try_donors() else { return (taken, claims) };
+        let mut rest = Vec::new();
+        for claim in claims {
+            let at = claim.at();
+            let Some(verified) = donors.read(cached.layout.chunk(at)) else {
+                rest.push(claim);
+                continue;
+            };
+            self.mark_reused();
+            let length = verified.chunk().plain_len();
+            self.context.reused.add(length);
+            self.context.dir.history().reused.add(length);
+            let fill = if length < uncached::MIN_SIZE as u64 { Fill::Buffered } else { fill(length) };
+            let (bytes, place) = cached.insert(claim, verified, fill);
+            match place {
+                Stored::File => self.context.counters.chunks.add(1),
+                Stored::Memory => self.context.counters.unwritten_chunks.add(1),
+            }
+            taken.insert(at, bytes);
+        }
+        (taken, rest)
+    }
+
+    fn mark_reused(&self) {
+        if !self.has_reused.swap(true, Ordering::Relaxed)
+            && self.context.dir.keeps_files()
+            && let Err(error) = self.provenance.mark_reused()
+        {
+            tracing::debug!(blob = %self.blob, %error, "cannot record that a blob has reused chunks");
+            self.has_reused.store(false, Ordering::Relaxed);
+        }
+    }
+}
