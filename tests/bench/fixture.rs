@@ -35,6 +35,8 @@ pub(crate) struct Fixture {
     pub(crate) throttle: ThrottlingProxy,
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
+    /// Of the image, unless it is `IMAGE`.
+    pub(crate) layers: Vec<image::Layer>,
     pub(crate) interrupted: Arc<AtomicBool>,
     /// The unconverted image, as `host:port/name:tag`.
     source: String,
@@ -64,6 +66,7 @@ impl Fixture {
             vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
         };
         let source = format!("{}/image:source", registry.host);
+        let mut layers = Vec::new();
         let workloads = match std::env::var("IMAGE") {
             Ok(image) => {
                 let copy = nydusify("copy", &image, &source, &scratch.dir("copy")?)?;
@@ -79,7 +82,7 @@ impl Fixture {
                 println!(
                     "==> making an image of Debian packages: a minimal system, python3 with numpy, an application"
                 );
-                let layers = debian::python(&scratch.dir("image")?)?;
+                layers = debian::python(&scratch.dir("image")?)?;
                 image::push(&client, "image", "source", &layers, json!({"Cmd": ["python3", "/app/main.py"]})).await?;
                 let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
                 vec![
@@ -89,13 +92,13 @@ impl Fixture {
             }
         };
         let throttle = ThrottlingProxy::open(&registry.host, LINK)?;
-        let fixture = Self { registry, throttle, rounds, workloads, interrupted, source, scratch };
+        let fixture = Self { registry, throttle, rounds, workloads, layers, interrupted, source, scratch };
         println!("==> nydusify convert");
         fixture.convert(&fixture.source, "nydus", &[])?;
         Ok(fixture)
     }
 
-    fn convert(&self, source: &str, tag: &str, flags: &[&str]) -> Result<()> {
+    pub(crate) fn convert(&self, source: &str, tag: &str, flags: &[&str]) -> Result<()> {
         let mut convert = Command::new(bin("nydusify")?);
         convert.args(["convert", "--source", source, "--target", &format!("{}/image:{tag}", self.registry.host)]);
         convert.args(flags).arg("--work-dir").arg(self.scratch.path().join("work"));

@@ -1,15 +1,15 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
-//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
 //! [`bulk`] data, also from a [`cloud`], [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //!   `large_model` ([`models::large`]) runs only if it is named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
-//! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
+//! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in `starts`.
 //! * `CHART`: the SVG file that `six` draws, such as `docs/starts.svg`.
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
@@ -37,7 +37,7 @@ mod six_starts;
 mod sources;
 mod starts;
 mod swarm;
-mod template;
+mod updates;
 mod variables;
 mod warm;
 
@@ -79,8 +79,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 19] = [
+    const PARTS: [&str; 21] = [
         "starts",
+        "updates",
+        "rebuilt",
         "six",
         "preheat",
         "plain",
@@ -109,6 +111,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     // These do not need the image, which takes a minute to build.
     if parts.contains(&"bulk") {
         bulk::run(fixture::rounds()?)?;
+    }
+    if parts.contains(&"updates") {
+        updates::run(fixture::rounds()?).await?;
     }
     if parts.contains(&"cloud") {
         cloud::run(fixture::rounds()?, &interrupted)?;
@@ -151,7 +156,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     let parts: Vec<&str> = parts
         .into_iter()
-        .filter(|part| ["starts", "six", "plain", "cold", "warm", "conversion"].contains(part))
+        .filter(|part| ["starts", "rebuilt", "six", "plain", "cold", "warm", "conversion"].contains(part))
         .collect();
     if parts.is_empty() {
         return Ok(());
@@ -161,6 +166,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     for part in parts {
         match part {
             "starts" => starts::run(&fixture).await?,
+            "rebuilt" => updates::python::run(&fixture).await?,
             "six" => six_starts::run(&fixture).await?,
             "plain" => plain::run(&fixture).await?,
             "cold" => cold::run(&fixture).await?,

@@ -3,6 +3,7 @@
 //! `MODEL_MB` is its size, 4000 by default. Each round has a new later node with default settings; the first node has read the model.
 
 pub(crate) mod large;
+pub(crate) mod revision;
 mod tenths;
 
 use std::collections::BTreeSet;

@@ -114,6 +114,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
         let layers = debian::python(&scratch.dir("image")?)?;
         let size = image::push(&client, "python", "oci", &layers, json!({"Cmd": ["python3"]})).await?;
         println!("    {} layers, {} compressed", layers.len(), table::megabytes(size));
+        image::push(&client, "python", "oci-next", &debian::next_python(&layers)?, json!({"Cmd": ["python3"]})).await?;
     }
 
     let speed = match std::env::var("LINK").as_deref() {
@@ -154,6 +155,18 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
     table.push(Row::measure("nydus", &long, &runner, &throttle, Some(&first), &target, false).await?);
     step(interrupted, "again on the same node")?;
     table.push(Row::measure("nydus again", &long, &runner, &throttle, Some(&first), &target, false).await?);
+
+    if own_image.is_none() {
+        step(
+            interrupted,
+            "an update on that node: the layer of Python is rebuilt with one more module, and converted",
+        )?;
+        let [source, target] = ["oci-next", "next"].map(|tag| format!("{}/python:{tag}", registry.host));
+        runner::run_visibly(nydusify("convert", &source, &target, &scratch.path().join("work"))?, interrupted)?;
+        first.wait_for_backfill()?;
+        let next = format!("{}/python:next", throttle.host);
+        table.push(Row::measure("update", &long, &runner, &throttle, Some(&first), &next, true).await?);
+    }
 
     step(interrupted, "a second node, with the first node's mirror as its upstream")?;
     let setup = Setup { upstream_mirrors: vec![first.mirror_url.clone()], ..setup };

@@ -9,6 +9,7 @@ pub mod rawtar;
 pub mod smoke;
 pub mod tree;
 pub mod upstream;
+pub mod versions;
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -7,8 +7,10 @@ pub mod fuse;
 pub mod machine;
 pub mod nerdctl;
 pub mod runner;
+pub mod shared;
 pub mod six_starts;
 pub mod stack;
+pub mod template;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

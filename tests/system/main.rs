@@ -11,5 +11,6 @@ mod package;
 mod plain;
 mod promises;
 mod registries;
+mod reuse;
 mod runtime;
 mod usage;

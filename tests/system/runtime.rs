@@ -15,3 +15,4 @@ mod programs;
 mod sources;
 mod startup_prefetch;
 mod stores;
+mod updates;

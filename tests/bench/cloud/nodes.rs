@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::images::Image;
 use super::origin::Origin;
-use crate::template;
+use nydus_tests::node::template;
 
 const SOCKET: &str = "api.sock";
 const MOUNT_POINT: &str = "mnt";

@@ -20,8 +20,8 @@ use serde_json::json;
 
 use super::tenths::{self, Tenths};
 use super::{Lab, MIRROR, nydusctl};
-use crate::template;
 use crate::variables::env_amount;
+use nydus_tests::node::template;
 
 const MAX_EGRESS: f64 = 1.05;
 /// A quota has room for this many times what it must hold.

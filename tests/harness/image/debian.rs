@@ -50,8 +50,26 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
     ])
 }
 
+/// Returns the next version of [`python`]'s layers: that of Python is built again, with one more module.
+pub fn next_python(layers: &[Layer]) -> Result<Vec<Layer>> {
+    let mut tar = tar::Builder::new(Vec::new());
+    for entry in tar::Archive::new(flate2::read::GzDecoder::new(&layers[1].gzip[..])).entries()? {
+        let mut entry = entry?;
+        let path = entry.path()?.into_owned();
+        append(&mut tar, &mut entry, &path)?;
+    }
+    let mut header = tar::Header::new_ustar();
+    let module = "VERSION = 2\n";
+    header.set_mode(0o644);
+    header.set_size(module.len() as u64);
+    tar.append_data(&mut header, "usr/lib/python3/dist-packages/update.py", module.as_bytes())?;
+    let mut next = layers.to_vec();
+    next[1] = Layer::seekable(&tar.into_inner()?)?;
+    Ok(next)
+}
+
 /// Copies an entry under a new path.
-fn append(to: &mut tar::Builder<Vec<u8>>, entry: &mut tar::Entry<'_, fs::File>, path: &Path) -> Result<()> {
+fn append(to: &mut tar::Builder<Vec<u8>>, entry: &mut tar::Entry<'_, impl Read>, path: &Path) -> Result<()> {
     if path.as_os_str().is_empty() {
         return Ok(());
     }

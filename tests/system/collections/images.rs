@@ -306,3 +306,36 @@ fn too_many_files_for_an_image_are_refused() -> Result<()> {
     ensure!(refused.contains("LimitNOFILE"), "{refused}");
     Ok(())
 }
+
+#[test]
+fn next_revision_costs_a_later_node_its_changed_tensor() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let mut site = Site::new("model-update")?;
+    let [first, later] = site.cluster(["", ""])?;
+    let mut files = model(9, 24 * MIB);
+    files.push(("same.safetensors".into(), Content::noise(10, 8 * MIB)));
+    site.hub.push("o/m", &files);
+    later.run(&["mount", &first.run(&["image", "hf://o/m"])?.replace(&first.host, &later.host), "old"])?;
+    ensure_tree(&later.dir.join("old"), &files)?;
+
+    let mut weights = files[0].1.bytes();
+    weights[10_000_000..12_000_000].reverse();
+    files[0].1 = Content::of(weights);
+    let commit = site.hub.push("o/m", &files);
+    let image = first.run(&["image", &format!("hf://o/m@{commit}")])?.replace(&first.host, &later.host);
+    later.run(&["mount", &image, "new"])?;
+    ensure_tree(&later.dir.join("new"), &files)?;
+    let mut reused = 0;
+    for state in later.entries("mounts") {
+        let socket = format!("mounts/{state}/api.sock");
+        let listed = run(Command::new(bin("nydusctl")?)
+            .current_dir(&later.dir)
+            .args(["cache", "ls", "--raw", "--sock", &socket]))?;
+        reused += serde_json::from_str::<Value>(&listed)?["images"][0]["reused"].as_u64().context("no reused bytes")?;
+    }
+    // Three chunks differ, and a first read does not wait long for the scan.
+    ensure!(reused >= 28 * MIB, "{reused} bytes were reused");
+    Ok(())
+}

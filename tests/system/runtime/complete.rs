@@ -33,7 +33,7 @@ fn on_erofs(node: &Node) -> Result<usize> {
 }
 
 /// Starts containers until one is on EROFS: those that come during the checks are not.
-async fn start_on_erofs(node: &Node, cri: &Cri, name: &str, image: &str) -> Result<Container> {
+pub(super) async fn start_on_erofs(node: &Node, cri: &Cri, name: &str, image: &str) -> Result<Container> {
     let before = on_erofs(node)?;
     let mut attempt = 0;
     let start = async || {
@@ -73,7 +73,7 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     let _not_running = cri.create("idle", &images.name("idle"), SLEEP).await?;
     let web = cri.start("web", &images.name("web"), SLEEP).await?;
     wait::until("web is complete", || is_complete(&node, "web"))?;
-    expect(&node, "ls", 0, &["COMPLETE", " yes\n", " no\n"])?;
+    expect(&node, "ls", 0, &["COMPLETE", " yes ", " no "])?;
 
     let _late = cri.start("late", &images.name("late"), SLEEP).await?;
     wait::until("late does not fit", || node.nydusd_log().contains("do not fit into the cache without eviction"))?;
