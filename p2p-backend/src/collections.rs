@@ -9,6 +9,7 @@ mod error;
 pub(crate) mod ledger;
 pub(crate) mod lister;
 pub(crate) mod listing;
+mod omissions;
 pub(crate) mod put;
 pub(crate) mod reading;
 mod removals;
@@ -20,6 +21,8 @@ pub(crate) mod writing;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use nydus_control::socket::collections::HUB_AUTHORIZATION;
 
 use crate::origin::{Credential, Listener};
 use crate::proxy::Proxy;
@@ -76,6 +79,8 @@ pub(crate) struct Caller {
     pub(crate) credential: Credential,
     /// Decides which accounts are lent.
     listener: Listener,
+    /// Its `Authorization` if it has no other, and names a hub.
+    for_hubs: Option<http::HeaderValue>,
     /// Of the images that it wants; none: this machine's.
     pub(crate) platform: Option<artifact::Platform>,
 }
@@ -83,14 +88,19 @@ pub(crate) struct Caller {
 impl Caller {
     /// Images are for pods, so their callers count as [`Listener::Pods`].
     pub(crate) fn new(headers: &http::HeaderMap, listener: Listener) -> Self {
-        let mut authorization = headers.get(http::header::AUTHORIZATION).cloned();
-        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
-        Self { credential: Credential { authorization, ..Credential::default() }, listener, platform: None }
+        let secret = |name: &str| {
+            let mut value = headers.get(name)?.clone();
+            value.set_sensitive(true);
+            Some(value)
+        };
+        let credential =
+            Credential { authorization: secret(http::header::AUTHORIZATION.as_str()), ..Credential::default() };
+        Self { credential, listener, for_hubs: secret(HUB_AUTHORIZATION), platform: None }
     }
 
     /// The mirror itself.
     pub(crate) fn node() -> Self {
-        Self { credential: Credential::default(), listener: Listener::Node, platform: None }
+        Self { credential: Credential::default(), listener: Listener::Node, for_hubs: None, platform: None }
     }
 }
 

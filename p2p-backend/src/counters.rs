@@ -56,6 +56,13 @@ impl NameLabel {
     }
 }
 
+/// Labels: the name of a source, and why a file of it is not cached.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct ReasonLabels {
+    pub(crate) name: String,
+    pub(crate) reason: &'static str,
+}
+
 /// Labels: the name of a source, and where a document of it came from.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct DocumentLabels {
@@ -132,6 +139,7 @@ pub(crate) struct Metrics {
     pub(crate) fetched: Family<NameLabel, Counter>,
     pub(crate) served_by_source: Family<NameLabel, Counter>,
     pub(crate) documents: Family<DocumentLabels, Counter>,
+    pub(crate) uncached_downloads: Family<ReasonLabels, Counter>,
 }
 
 impl Metrics {
@@ -204,6 +212,8 @@ impl Metrics {
         registry.register_with_unit("sources_served", help, Unit::Bytes, made.served_by_source.clone());
         let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
         registry.register("sources_documents", help, made.documents.clone());
+        let help = "Downloads from each source that were passed through uncached, by the reason";
+        registry.register("sources_uncached", help, made.uncached_downloads.clone());
         made.registry = registry;
         made.start_at_zero();
         made

@@ -23,6 +23,8 @@ mod models;
 #[cfg(feature = "mirror")]
 mod names;
 #[cfg(feature = "mirror")]
+mod newest;
+#[cfg(feature = "mirror")]
 mod orders;
 #[cfg(feature = "mirror")]
 mod origin;

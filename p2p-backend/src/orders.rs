@@ -21,15 +21,18 @@ use serde::{Deserialize, Serialize};
 use crate::cache::store::Store;
 use crate::cluster::{DocumentRequest, PeerRoute};
 use crate::names::Names;
-use crate::origin::{Origin, split_hash};
-use crate::peers::host_name;
+use crate::origin::{Origin, shortened, split_hash};
+use crate::peers::{Peers, host_name};
 use crate::scope;
 use crate::scope::Scopes;
 use crate::services::Services;
+use crate::settings::source::Kind;
+use crate::sources::Snapshot;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
 use crate::upstream::Upstreams;
+use crate::upstream::source::Source;
 
 pub(crate) const ORDER: PeerRoute = DocumentRequest::Preheat.route();
 /// One byte each way: whether the receiver's readers wait for pieces.
@@ -46,6 +49,8 @@ const CONCURRENCY: usize = 8;
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 const QUIET: Duration = Duration::from_millis(300);
 const WATCH_TIME: Duration = Duration::from_secs(30);
+/// For the requests to a hub that precede the preheat of a model.
+const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -55,6 +60,9 @@ pub(crate) struct Order {
     /// Pieces that a peer is known to hold are left out, and the others are in no hurry. An earlier release fetches all.
     #[serde(default)]
     pub(crate) unless_held: bool,
+    /// The model that the further orders bring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) snapshot: Option<Snapshot>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -98,7 +106,7 @@ impl Order {
     pub(crate) fn unscoped(mut self) -> Self {
         for part in &mut self.parts {
             part.digest = scope::stated(&part.origin, part.object()).0;
-            part.origin = split_hash(&part.origin).0.to_owned();
+            part.origin = shortened(split_hash(&part.origin).0).into_owned();
         }
         self
     }
@@ -125,6 +133,8 @@ pub(crate) struct Worker {
     upstreams: Arc<Upstreams>,
     names: Arc<Names>,
     scopes: Arc<Scopes>,
+    peers: Arc<Peers>,
+    sources: Vec<Arc<Source>>,
 }
 
 impl Worker {
@@ -135,6 +145,8 @@ impl Worker {
             upstreams: services.upstreams.clone(),
             names: services.names.clone(),
             scopes: services.scopes.clone(),
+            peers: services.peers.clone(),
+            sources: services.sources.clone(),
         })
     }
 
@@ -187,13 +199,16 @@ impl Worker {
     /// `admit` gives the context in which a part is read.
     pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
         self: &Arc<Self>,
-        Order { total, parts, unless_held }: Order,
+        Order { total, parts, unless_held, snapshot }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
         if !self.store.fits(total) {
             let total = Size(total);
             let room = Size(self.store.room());
             return Err(format!("no room for {total} in a cache of {room}; raise `quota`, or free space on its disk"));
+        }
+        if let Some(snapshot) = snapshot {
+            self.catch_up(&snapshot).await;
         }
         let take = |part: Part| {
             let own = self.clone();
@@ -207,6 +222,24 @@ impl Worker {
             }
         };
         futures::stream::iter(parts).map(take).buffer_unordered(CONCURRENCY).try_collect().await
+    }
+
+    /// A failure does not end the preheat: the files are of use all the same.
+    async fn catch_up(&self, snapshot: &Snapshot) {
+        let is_named =
+            |source: &&Arc<Source>| source.client.name == snapshot.source && source.kind == Kind::HuggingFace;
+        let Some(source) = self.sources.iter().find(is_named) else { return };
+        let asking = Box::pin(snapshot.catch_up(source, !self.peers.wants_proof()));
+        let error = match tokio::time::timeout(CATCH_UP_TIME, asking).await {
+            Ok(Ok(())) => return,
+            Ok(Err(failure)) => failure.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        tracing::warn!(
+            repository = snapshot.repository,
+            error,
+            "could not ask the hub about a preheated model; it may not load in an outage"
+        );
     }
 
     async fn take_unheld(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {

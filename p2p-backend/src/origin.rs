@@ -5,18 +5,23 @@
 //! | `HOST/REPOSITORY` | a repository of a registry |
 //! | `@NAME/LOCATOR` | a file of a source. No registry's name begins with `@`, so a release without sources refuses it |
 //! | either with `#SHA256` | the same for an object with a [scope](crate::scope). No repository or locator has a `#` |
+//! | `@NAME/%%HASH` | a file whose locator is too long for a message. Only a node with a caller for it can read it |
 
 pub(crate) mod error;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
 use http::HeaderValue;
 use nydus_rafs::Digest;
 use nydus_registry::http::is_public_url;
+use nydus_scheduler::wire::MAX_ORIGIN;
 
 /// Stands for the source of what was put, and is no valid name of one. Nothing can be read from it.
 pub(crate) const PUT_SOURCE: &str = "+put";
+/// Begins the hash of a locator. No canonical path has it.
+pub(crate) const SHORTENED: &str = "%%";
 
 /// It never holds a token or a signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +69,16 @@ impl fmt::Display for Origin<'_> {
     }
 }
 
+/// Returns an origin that fits into a message.
+pub(crate) fn shortened(origin: &str) -> Cow<'_, str> {
+    match Origin::parse(origin) {
+        Origin::Source { name, locator } if origin.len() > MAX_ORIGIN => {
+            format!("@{name}/{SHORTENED}{}", blake3::hash(locator.as_bytes())).into()
+        }
+        _ => origin.into(),
+    }
+}
+
 /// Splits off the sha256 with which the origin of a scoped object ends.
 pub(crate) fn split_hash(text: &str) -> (&str, Option<Digest>) {
     text.split_once('#').map_or((text, None), |(origin, hex)| (origin, hex.parse().ok()))
@@ -86,6 +101,10 @@ pub(crate) struct Credential {
     pub(crate) filter: Option<Arc<[String]>>,
     /// The account that a source lends, in place of both.
     pub(crate) is_lent: bool,
+    /// The locator as the caller has spelled it, which a signature may cover.
+    pub(crate) spelling: Option<Arc<str>>,
+    /// The file is public, so the account is used only if an anonymous read is limited or refused.
+    pub(crate) is_reserve: bool,
 }
 
 impl fmt::Debug for Credential {

@@ -25,6 +25,8 @@ use crate::tasks::Tasks;
 const LINGER: u64 = 3600;
 /// The same for one with claims.
 const LINGER_WITH_CLAIMS: u64 = 30 * 86_400;
+/// Seconds after which the documents of a pinned model are renewed: they serve an outage only for the source's `offline`.
+const RENEWAL: u64 = 86_400;
 
 /// Keeps collections in the cache, and releases them.
 #[derive(Debug)]
@@ -131,8 +133,10 @@ impl Pins {
         let pinned = async {
             let _reservation = self.ledger.reserve(listing.blobs()).await?;
             self.reader.fetch(listing, caller, progress).await?;
+            let documents = self.lister.prepare_for_outage(listing, caller).await?;
             self.ledger
                 .update(listing, move |record| {
+                    record.documents.extend(documents.iter().map(ToString::to_string));
                     record.pinned_until = Some(expires.unwrap_or(u64::MAX));
                     record.aliases.extend((alias != record.url).then_some(alias));
                 })
@@ -219,11 +223,29 @@ impl Pins {
                 return Err(Error::Changed(record.url.clone()));
             }
             self.reader.fetch(&listing, &Caller::node(), &Progress::default()).await?;
+        } else if record.url.starts_with("hf://") && record.listed + RENEWAL < seconds_since_1970() {
+            return self.renew(&record.url).await;
         }
         Ok(())
+    }
+
+    /// Asks about the commit alone: news of its branch would lead clients away from the pinned files.
+    async fn renew(&self, url: &str) -> Result<(), Error> {
+        let caller = &mut Caller::node();
+        let renewed = async { self.lister.prepare_for_outage(&*self.lister.resolve(url, caller).await?, caller).await };
+        let documents = match renewed.await {
+            // Only a caller's token opens it.
+            Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_)) => Vec::new(),
+            documents => documents?,
+        };
+        let note = move |record: &mut Record| {
+            record.listed = seconds_since_1970();
+            record.documents.extend(documents.iter().map(ToString::to_string));
+        };
+        self.ledger.change(url.to_owned(), |record| record.iter_mut().for_each(note)).await
     }
 }
 
 fn unpin(record: &mut Record) {
-    (record.pinned_until, record.aliases) = Default::default();
+    (record.pinned_until, record.aliases, record.documents) = Default::default();
 }

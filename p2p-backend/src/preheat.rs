@@ -80,8 +80,8 @@ fn orders(listing: &Listing) -> Vec<Order> {
         let step = MAX_BYTES / PIECE;
         (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
     });
-    let empty = Order { total: listing.size(), unless_held: false, parts: Vec::new() };
-    let mut orders = vec![empty.clone()];
+    let empty = Order { total: listing.size(), unless_held: false, snapshot: None, parts: Vec::new() };
+    let mut orders = vec![Order { snapshot: listing.snapshot.clone(), ..empty.clone() }];
     for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
         let takes = |order: &&mut Order| {
             order.parts.last().is_some_and(|last| last.pieces.is_some() == part.pieces.is_some())
@@ -148,6 +148,7 @@ impl Preheater {
             self.naming.publish_if_public(registry, repository, revision);
         }
         self.peers.await_joining(JOINING).await;
+        self.lister.prepare_for_outage(&listing, &caller).await?;
         let (own, mut others) = self.peers.members();
         let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
         let counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));

@@ -10,7 +10,7 @@ use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Access, Object};
 
 use crate::cache::document::{Document, LOCATOR};
-use crate::origin::{Origin, split_hash};
+use crate::origin::{Origin, shortened, split_hash};
 use crate::settings::source::Kind;
 use crate::settings::{ANY_REGISTRY, Settings};
 
@@ -41,12 +41,17 @@ impl Scopes {
 
     /// Returns the object that holds what `origin` calls `stated`.
     pub(crate) fn object(&self, origin: &str, stated: Object) -> Object {
-        if stated.check() == Check::Sha256 && self.covers(origin) { scoped(origin, &stated.0) } else { stated }
+        if stated.check() == Check::Sha256 && self.covers(origin) {
+            scoped(&shortened(origin), &stated.0)
+        } else {
+            stated
+        }
     }
 
     /// Returns the anonymous access to that object.
     pub(crate) fn access(&self, origin: &str, stated: Object) -> Access {
         let object = self.object(origin, stated);
+        let origin = &*shortened(origin);
         let origin = if object == stated { origin.into() } else { format!("{origin}#{}", stated.0).into() };
         Access { caller: None, object, origin }
     }

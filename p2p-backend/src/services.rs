@@ -56,6 +56,7 @@ impl Services {
         names.load(&documents).await;
 
         let shared = Facilities {
+            peers: peers.clone(),
             documents: documents.clone(),
             scopes: scopes.clone(),
             metrics: metrics.clone(),

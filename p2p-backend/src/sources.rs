@@ -12,6 +12,8 @@ mod index;
 pub(crate) mod migration;
 mod request;
 mod resume;
+mod slow_resume;
+mod uncached;
 
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ use request::Request;
 
 pub(crate) use catalog::{Catalog, Listed, Located};
 pub(crate) use failure::Failure;
+pub(crate) use hub::Snapshot;
 
 /// Maximum number of concurrent requests on each listener.
 const MAX_REQUESTS: usize = 1024;
@@ -39,6 +42,7 @@ const ROUTES: [(&str, Kind); 3] = [("hf", Kind::HuggingFace), ("pypi", Kind::PyP
 #[derive(Debug)]
 pub(crate) struct Proxied {
     pub(crate) source: String,
+    /// As the client has spelled it.
     pub(crate) locator: String,
     pub(crate) query: Option<String>,
     pub(crate) filter: Option<Arc<[String]>>,
@@ -77,6 +81,18 @@ impl Sources {
         route(uri.path()).is_some()
     }
 
+    /// Says where the configured sources are served.
+    pub(crate) fn routes(&self) -> String {
+        let of = |source: &Arc<Source>| {
+            let (first, _) = ROUTES.iter().find(|(_, kind)| *kind == source.kind)?;
+            Some(format!("/{first}/{}/{}", source.client.name, if source.kind == Kind::PyPi { "simple/" } else { "" }))
+        };
+        match &*Vec::from_iter(self.catalog.sources().filter_map(of)).join(", ") {
+            "" => "This mirror has no sources".to_owned(),
+            routes => format!("The sources of this mirror are at {routes}"),
+        }
+    }
+
     /// Without `proxied`, the request's path names the source.
     pub(crate) async fn answer(
         &self,
@@ -90,7 +106,10 @@ impl Sources {
         let kind = if proxied.is_some() { "proxy" } else { route(&path).map_or("refused", |((name, _), ..)| name) };
         let answer = self.respond(request, listener, proxied).await.unwrap_or_else(|failure| {
             tracing::debug!(%method, path, %failure, "refused");
-            failure.answer()
+            match failure {
+                Failure::Route | Failure::Source(_) => Failure::Unrouted(failure.into(), self.routes()).answer(),
+                _ => failure.answer(),
+            }
         });
         self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
         answer
@@ -122,7 +141,9 @@ impl Sources {
             Kind::HuggingFace => Box::pin(hub::answer(endpoint, &request, body, permit)).await,
             _ if !request.is_read() => Err(Failure::Method),
             Kind::PyPi => Box::pin(index::answer(endpoint, &request, permit)).await,
-            Kind::Files if !is_shared => Box::pin(files::relay(endpoint, &request, permit)).await,
+            Kind::Files if !is_shared => {
+                Box::pin(files::relay(endpoint, &request, uncached::Reason::Rule, permit)).await
+            }
             Kind::Files => Box::pin(files::answer(endpoint, &request, permit)).await,
         }
     }

@@ -1,11 +1,11 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`bulk`] data, also from a [`cloud`], [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
+//! [`bulk`] data, also from a [`cloud`], [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //!   `large_model` ([`models::large`]) runs only if it is named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
@@ -34,6 +34,7 @@ mod preheat;
 mod reboot;
 mod series;
 mod six_starts;
+mod small_files;
 mod sources;
 mod starts;
 mod swarm;
@@ -79,7 +80,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 21] = [
+    const PARTS: [&str; 22] = [
         "starts",
         "updates",
         "rebuilt",
@@ -95,6 +96,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         "crowds",
         "uneven",
         "sources",
+        "small_files",
         "models",
         "many_blobs",
         "reboot",
@@ -135,6 +137,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     if parts.contains(&"sources") {
         sources::run(fixture::rounds()?, &interrupted)?;
+    }
+    if parts.contains(&"small_files") {
+        small_files::run(fixture::rounds()?)?;
     }
     if parts.contains(&"models") {
         models::run(fixture::rounds()?)?;

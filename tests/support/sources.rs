@@ -8,4 +8,5 @@ pub mod content;
 pub mod files;
 pub mod hub;
 pub mod index;
+pub mod rate_limit;
 pub mod server;

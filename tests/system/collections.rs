@@ -3,7 +3,9 @@
 mod get;
 mod images;
 mod life_cycle;
+mod outage;
 mod put;
+mod selection;
 mod status;
 
 use std::collections::BTreeMap;
@@ -119,6 +121,14 @@ impl Member {
 
     fn json(&self, words: &[&str]) -> Result<Value> {
         Ok(serde_json::from_str(&run(self.command(words)?.arg("--raw"))?)?)
+    }
+
+    /// Runs a command that must succeed, and returns its error output.
+    fn warnings(&self, words: &[&str]) -> Result<String> {
+        let output = self.command(words)?.output()?;
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.success(), "{words:?}: {said}");
+        Ok(said)
     }
 
     /// Runs a command that must fail with `expected` in its message.

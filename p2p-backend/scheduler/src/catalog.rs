@@ -16,6 +16,7 @@ pub(crate) use size::{BlobSize, SizeClaim};
 
 /// Blobs that are tracked because peers named them.
 pub(crate) const MAX_BLOBS: usize = 65_536;
+const SMALL_FILE: u64 = 128 << 10;
 /// Pieces whose holders are remembered while a blob's size is unknown: 4 GiB.
 const MAX_UNSIZED_PIECES: u32 = 4096;
 
@@ -92,6 +93,12 @@ impl Catalog {
 
     pub(crate) fn origin(&self, object: Object) -> &Origin {
         &self.get(object).origin
+    }
+
+    /// Whether a blob is a small file of a source, whose names begin with `@`.
+    pub(crate) fn is_small_file(&self, object: Object) -> bool {
+        let blob = self.get(object);
+        blob.origin.starts_with('@') && blob.size.known().is_some_and(|size| size <= SMALL_FILE)
     }
 
     pub(crate) fn objects(&self) -> Vec<Object> {

@@ -124,10 +124,9 @@ impl Scheduler {
             self.fire(timer);
         }
         self.handle(event);
-        while let Some(object) = self
-            .downloads
-            .next_ready(|urgency| self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, urgency))
-        {
+        while let Some(object) = self.downloads.next_ready(|urgency| {
+            self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
+        }) {
             self.schedule(object);
         }
         self.start_uploads();

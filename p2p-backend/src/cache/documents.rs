@@ -182,7 +182,8 @@ impl DocumentStore {
         }
     }
 
-    /// Evicts the least recently used until they have their share of a cache of `size` bytes. Returns the freed bytes. Blocks.
+    /// Evicts the least recently used until they have their share of a cache of `size` bytes. Those of pins stay.
+    /// Returns the freed bytes. Blocks.
     pub(crate) fn prune(&self, size: u64) -> u64 {
         let most = (size / SHARE_FRACTION).min(MAX_SHARE);
         let index = lock(&self.index);
@@ -192,6 +193,8 @@ impl DocumentStore {
         }
         let mut all: Vec<_> = index.entries.iter().map(|(key, entry)| (entry.used, *key, entry.allocated)).collect();
         drop(index);
+        let retained = self.store.retained();
+        all.retain(|(_, key, _)| !retained.contains_key(key));
         all.sort_unstable();
         let mut left = before;
         // An eighth more, so that not every write sorts them all.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::PeerRoute;
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::routes::{DEMAND, DOCUMENT, KEEP, OFFER, PREHEAT, SUMMARY};
+use super::routes::{DEMAND, DOCUMENT, KEEP, LOCATE, OFFER, PREHEAT, SUMMARY};
 use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
 /// Connections per peer for piece requests, each occupied until its response ends. All other requests have eight more.
@@ -201,7 +201,7 @@ impl Pool {
             match request.uri().path() {
                 PIECE_REQUEST => slot.requests.clone(),
                 OFFER => slot.offers.clone(),
-                DOCUMENT | KEEP | SUMMARY => slot.documents.clone(),
+                DOCUMENT | KEEP | LOCATE | SUMMARY => slot.documents.clone(),
                 PREHEAT => slot.preheats.clone(),
                 DEMAND => slot.demands.clone(),
                 _ => slot.reports.clone(),

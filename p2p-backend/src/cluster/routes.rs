@@ -15,11 +15,17 @@ pub(super) const DOCUMENT: &str = "/swarm/1/document";
 pub(super) const KEEP: &str = "/swarm/1/keep";
 pub(super) const PREHEAT: &str = "/swarm/1/preheat";
 pub(super) const DEMAND: &str = "/swarm/1/demand";
+pub(super) const LOCATE: &str = "/swarm/1/locate";
 pub(super) const SUMMARY: &str = "/swarm/1/summary";
 
 /// The path of such a request. A release that does not know it answers 404.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PeerRoute(pub(crate) &'static str);
+
+impl PeerRoute {
+    #[cfg(feature = "mirror")]
+    pub(crate) const LOCATE: Self = Self(LOCATE);
+}
 
 /// The body of a response, or none for 404.
 type Reply = BoxFuture<'static, Option<Bytes>>;

@@ -24,13 +24,13 @@ use crate::proxy::request::RequestParser;
 use crate::settings::canonical;
 use crate::sources::Located;
 use crate::sources::catalog::Catalog;
+use crate::upstream::hub::route::OTHER_KINDS;
 use crate::upstream::source::client::S3_SCHEME;
 use crate::upstream::source::path;
 
 pub(crate) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
 const MAIN: &str = "main";
 const LATEST: &str = "latest";
-const KINDS: [&str; 2] = ["datasets", "spaces"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Address {
@@ -149,8 +149,10 @@ impl Addresses {
         let found = self.catalog.hubs().find(|hub| name.is_none_or(|name| name == *hub));
         let source = found.ok_or_else(|| {
             let named = name.map(|name| format!(" {name:?}")).unwrap_or_default();
+            let others = Vec::from_iter(self.catalog.hubs()).join(", ");
+            let others = if others.is_empty() { others } else { format!(", or name one of: {others}") };
             Error::Invalid(format!(
-                "no hub{named} is configured on this mirror; add a [[source]] with kind = \"huggingface\""
+                "no hub{named} is configured on this mirror; add a [[source]] with kind = \"huggingface\"{others}"
             ))
         })?;
         let revision = revision.to_owned();
@@ -180,7 +182,7 @@ impl Addresses {
                 Some(Ok(Address::Artifact { registry, repository: rest.join("/"), revision: LATEST.into() }))
             }
             ["hf", source, ref rest @ ..] if !rest.is_empty() && self.catalog.hubs().any(|hub| hub == source) => {
-                let length = if KINDS.contains(&rest[0]) { 3 } else { 2 };
+                let length = if OTHER_KINDS.contains(&rest[0]) { 3 } else { 2 };
                 let parts = rest.split_at_checked(length).filter(|(_, revision)| revision.len() < 2);
                 let plain = parts.and_then(|(name, revision)| {
                     let name = name.iter().map(|part| spelling::plain(part)).collect::<Option<Vec<_>>>()?;
@@ -202,6 +204,14 @@ impl Addresses {
 
     /// Reads a URL. Its query becomes the caller's credential. Also returns the digest, if it names an image of this mirror by one.
     pub(crate) fn parse(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
+        let parsed = self.read(url, caller)?;
+        if let (Address::Hub { .. }, None) = (&parsed.0, &caller.credential.authorization) {
+            caller.credential.authorization = caller.for_hubs.clone();
+        }
+        Ok(parsed)
+    }
+
+    fn read(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
         let shown = without_userinfo(url.split('?').next().unwrap_or_default()).into_owned();
         let invalid = |fix: &str| Error::Invalid(format!("{shown:?}: {fix}"));
         let unknown = || invalid("no source of this mirror has it; add a [[source]] whose url is a beginning of it");
@@ -213,7 +223,10 @@ impl Addresses {
                     rest.rsplit_once("?source=").map_or((rest, None), |(rest, name)| (rest, Some(name)));
                 let rest = rest.trim_start_matches('/');
                 let rest = rest.strip_prefix("models/").unwrap_or(rest);
-                let length = if KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) { 3 } else { 2 };
+                if rest.starts_with("buckets/") {
+                    return Err(invalid("a hub's bucket has no commits, and is not shared; use `hf buckets cp`"));
+                }
+                let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) { 3 } else { 2 };
                 let parts: Vec<&str> = rest.splitn(length + 1, '/').collect();
                 let name = parts.get(..length).filter(|name| !name.contains(&"")).map(|name| name.join("/"));
                 let name = name.ok_or_else(|| invalid("write hf://ORG/MODEL[@REVISION][/PATH]"))?;
@@ -262,14 +275,16 @@ impl Addresses {
                 if !url.username().is_empty() || url.password().is_some() {
                     return Err(invalid("give the account as a credential, and not in the URL"));
                 }
-                let Some((source, locator)) = self.catalog.source_of(&url) else {
+                let Some((source, spelling)) = self.catalog.source_of(&url) else {
                     let image = image.ok_or_else(unknown)?;
                     return self.parse(&format!("oci://{image}"), caller);
                 };
+                let locator = path::canonical(&spelling).ok_or_else(unknown)?;
                 let fix = "write a hub's repository as hf://ORG/MODEL, or name a file below /resolve/";
                 let address = self.of_locator(source, &locator).ok_or_else(|| invalid(fix))?;
                 if let Address::File { .. } = address {
                     caller.credential.query = url.query().filter(|query| !query.is_empty()).map(Into::into);
+                    caller.credential.spelling = Some(spelling.into());
                     if locator.is_empty() || locator.ends_with('/') {
                         return Err(invalid(
                             "HTTP cannot list a directory; name a file, or write a bucket as s3://BUCKET/PREFIX/",

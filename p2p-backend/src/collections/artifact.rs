@@ -80,6 +80,23 @@ fn path_of(blob: &Descriptor) -> Option<&str> {
     names.iter().find_map(|name| blob.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
 }
 
+/// Returns a layer that `nydusify convert` refuses.
+fn unconvertible<'l>(config: Option<&Descriptor>, layers: &'l [Descriptor]) -> Option<&'l Descriptor> {
+    let is_image = config.is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
+    layers.iter().find(|layer| {
+        let kind = &layer.media_type;
+        let is_tar = ["tar", "tar+gzip", "tar+zstd", "tar.gzip", "tar.zstd"].iter().any(|end| kind.ends_with(end));
+        let is_named = ["org.cncf.model.filepath", "org.opencontainers.image.title"]
+            .iter()
+            .any(|name| layer.annotation(name).is_some());
+        match kind.starts_with("application/vnd.cncf.model.") {
+            _ if is_image => !is_tar,
+            true => !(is_tar || (is_named && kind.ends_with(".raw"))),
+            false => !is_named && layer.annotation("io.deis.oras.content.unpack") != Some("true"),
+        }
+    })
+}
+
 /// Whether a layer may be stored outside the registry, as those of Windows images are.
 fn is_foreign(layer: &Descriptor) -> bool {
     !layer.urls.is_empty() || [".foreign.", ".nondistributable."].iter().any(|kind| layer.media_type.contains(kind))
@@ -233,6 +250,9 @@ impl Artifacts {
                 files.push(file);
             }
         }
-        Listing::new(address, repo, Shape::Layers { bootstrap }, files)
+        let mut listing = Listing::new(address, repo, Shape::Layers { bootstrap }, files)?;
+        let unreadable = unconvertible(config.as_ref(), &layers).filter(|_| bootstrap.is_none());
+        listing.unreadable = unreadable.map(|layer| layer.media_type.clone());
+        Ok(listing)
     }
 }

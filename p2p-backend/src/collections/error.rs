@@ -8,13 +8,13 @@ use crate::origin::error::UpstreamError;
 use crate::proxy::logins::LoginError;
 use crate::{proxy, sources};
 
+const LOG_IN: &str = "give a credential that may read it: --credential-file, or for a pod a pull secret, whose password may be a hub's token";
+
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0}")]
     Invalid(String),
-    #[error(
-        "{0}; give a credential that may read it: --credential-file, or for a pod a pull secret, whose password may be a hub's token"
-    )]
+    #[error("{0}")]
     Unauthorized(String),
     #[error("{0}")]
     Forbidden(String),
@@ -37,7 +37,7 @@ pub(crate) enum Error {
 impl Error {
     pub(crate) fn of_status(status: StatusCode, text: String) -> Self {
         match status.as_u16() {
-            401 => Self::Unauthorized(text),
+            401 => Self::Unauthorized(format!("{text}; {LOG_IN}")),
             403 => Self::Forbidden(text),
             404 | 410 => Self::Missing(text),
             429 => Self::Busy(text),
@@ -80,6 +80,8 @@ impl From<sources::Failure> for Error {
     fn from(failure: sources::Failure) -> Self {
         let said = match &failure {
             sources::Failure::Answer(document) => document.header("x-error-message"),
+            // Its status makes containerd send the pull secret.
+            sources::Failure::Repository(StatusCode::UNAUTHORIZED) => return Self::Unauthorized(failure.to_string()),
             _ => None,
         };
         Self::of_status(

@@ -42,6 +42,9 @@ pub(crate) struct Record {
     pub(crate) pinned_until: Option<u64>,
     /// The URLs by which it was pinned.
     pub(crate) aliases: BTreeSet<String>,
+    /// The keys of the documents that its pin needs during an outage.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) documents: BTreeSet<String>,
     pub(crate) replica: Option<Replica>,
     pub(crate) claims: BTreeSet<Claim>,
 }
@@ -149,6 +152,9 @@ impl Ledger {
     fn retained(&self, reservations: &mut Vec<Weak<Retained>>) -> Retained {
         let mut all: Retained =
             self.records().iter().filter(|record| record.keeps()).flat_map(|record| record.digests()).collect();
+        for record in self.records().iter().filter(|record| record.keeps()) {
+            all.extend(record.documents.iter().filter_map(|key| Some((key.parse::<Digest>().ok()?, 0))));
+        }
         reservations.retain(|reservation| reservation.upgrade().map(|blobs| all.extend(&*blobs)).is_some());
         all
     }

@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
+use nydus_rafs::Digest;
 
 use super::address::{Address, Addresses};
 use super::artifact::Artifacts;
@@ -12,15 +13,20 @@ use super::listing::{File, Listing, Shape};
 use super::put::{PutId, read_index};
 use super::reading::Reader;
 use super::revisions::Revisions;
-use super::{Caller, Error, weights};
+use super::{Caller, Error, omissions, weights};
+use crate::origin::{Origin, split_hash};
 use crate::settings::Settings;
-use crate::sources::catalog::Catalog;
+use crate::sources::Snapshot;
+use crate::sources::catalog::{Catalog, is_usable};
+use crate::upstream::hub::gate;
 use crate::upstream::source::path;
 
 /// Listings that stay in memory.
 const MAX_LISTINGS: usize = 256;
 /// The files in all of them. The last listing always stays.
 const MAX_FILES: usize = 100_000;
+/// Places of `--` in a revision that are tried as the beginning of a `WORD`.
+const MAX_READINGS: usize = 4;
 
 /// Lists collections at their origins, and keeps the recent listings.
 #[derive(Debug)]
@@ -87,6 +93,10 @@ impl Lister {
     pub(crate) async fn list(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Arc<Listing>, Error> {
         let listing = Arc::new(Box::pin(self.list_anew(address, caller)).await.map_err(|error| error.about(address))?);
         self.ledger.note_listing(&listing).await;
+        // The pull of an image shows no warning.
+        if self.listed(|other| other.address == listing.address).is_none() {
+            listing.omissions.warnings.iter().for_each(|warning| tracing::warn!(url = listing.url(), "{warning}"));
+        }
         let mut listings = lock(&self.listings);
         let mut files = 0;
         listings.retain(|other| {
@@ -99,37 +109,37 @@ impl Lister {
     }
 
     async fn list_anew(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Listing, Error> {
-        let credential = |source: &str| self.catalog.credential(source, &caller.credential, caller.listener);
         match address {
             Address::Hub { source, repository, revision, path, .. } => {
-                let (revision, word) =
-                    revision.split_once("--").map_or((&**revision, None), |(it, word)| (it, Some(word.to_lowercase())));
-                let (commit, files) =
-                    self.catalog.list_repository(source, repository, revision, &credential(source)?).await?;
-                let mut files: Vec<File> = files.into_iter().map(|file| File::of_source(source, file)).collect();
-                if let Some(word) = &word {
-                    if !weights::select(&mut files, |file| &file.path, &[format!("*{word}*")]) {
-                        let all = files.iter().map(|file| &*file.path).filter(|path| weights::is_weights(path));
-                        let all: Vec<&str> = all.take(30).collect();
-                        return Err(Error::Missing(format!(
-                            "no weight file has {word:?} in its path; there are {all:?}"
-                        )));
+                let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+                let mut missing = None;
+                // A branch may have `--` in its own name. The first reading that names something counts.
+                let splits = revision.match_indices("--").take(MAX_READINGS);
+                let mut readings = Vec::from_iter(splits.map(|(at, _)| (&revision[..at], Some(&revision[at + 2..]))));
+                readings.push((revision, None));
+                for (revision, word) in readings {
+                    let listed = self.catalog.list_repository(source, repository, revision, &credential).await;
+                    let (commit, files) = match listed.map_err(Error::from) {
+                        Err(error @ Error::Missing(_)) => {
+                            missing.get_or_insert(error);
+                            continue;
+                        }
+                        Err(error) => return Err(error),
+                        Ok(listed) => listed,
+                    };
+                    let snapshot = Snapshot {
+                        source: source.clone(),
+                        repository: repository.clone(),
+                        revision: revision.to_owned(),
+                        commit,
+                    };
+                    let files = files.into_iter().map(|file| File::of_source(source, file)).collect();
+                    match self.select(address, snapshot, word, path, files) {
+                        Err(error @ Error::Missing(_)) => missing = Some(error),
+                        listing => return self.admitted(listing?, caller).await,
                     }
-                } else if path.is_empty() {
-                    weights::select(&mut files, |file| &file.path, self.weights.get(source).map_or(&[], Vec::as_slice));
                 }
-                let revision = word.map_or_else(|| commit.clone(), |word| format!("{commit}--{word}"));
-                let listing = Listing::below(address.at(&revision), repository, path, files)?;
-                if let Some(file) = listing.distinct().find(|file| path::canonical(&file.origin).is_none()) {
-                    let why =
-                        "has a control character or a backslash, which is never sent to a source; name the other files";
-                    return Err(Error::Invalid(format!("the name {:?} {why}", file.path)));
-                }
-                // Anyone may list a gated repository, and read its README.
-                if let Some(largest) = listing.distinct().max_by_key(|file| file.size) {
-                    self.reader.admit(largest, caller).await?;
-                }
-                Ok(listing)
+                Err(missing.expect("there is at least one reading"))
             }
             Address::Artifact { registry, repository, revision } => {
                 self.artifacts.list_artifact(registry, repository, revision, caller).await
@@ -138,28 +148,113 @@ impl Lister {
             Address::File { source, locator, .. } => self.list_file(address, source, locator, caller).await,
             Address::Bucket { source, bucket, key } => {
                 let is_prefix = key.is_empty() || key.ends_with('/');
+                let mut empty = None;
                 if let Some((_, locator)) = self.catalog.source_of_key(bucket, key).filter(|_| !is_prefix) {
                     match self.list_file(address, source, &locator, caller).await {
                         Err(Error::Missing(_)) => {}
+                        // It may be the marker of a folder.
+                        Ok(file) if file.size() == 0 => empty = Some(file),
                         outcome => return outcome,
                     }
                 }
                 let prefix = if is_prefix { key.clone() } else { format!("{key}/") };
-                let files = self.catalog.list_bucket(source, bucket, &prefix, &credential(source)?).await?;
-                if files.is_empty() {
-                    return Err(Error::Missing("there is no such key, and none below it".into()));
+                match (self.list_folder(address, source, bucket, &prefix, caller).await, empty) {
+                    (Err(Error::Missing(_) | Error::Forbidden(_) | Error::Unauthorized(_)), Some(file)) => Ok(file),
+                    (folder, _) => folder,
                 }
-                let files = files.into_iter().map(|file| File::of_source(source, file)).collect();
-                Listing::new(address.clone(), &format!("{bucket}/{key}"), Shape::Directory, files)
             }
         }
+    }
+
+    /// Keeps the files of a commit that `word`, or else the key `weights`, selects at `path`.
+    fn select(
+        &self,
+        address: &Address,
+        snapshot: Snapshot,
+        word: Option<&str>,
+        path: &str,
+        mut files: Vec<File>,
+    ) -> Result<Listing, Error> {
+        // No repository can have `..`, so such a tree is refused whole.
+        let is_odd = |path: &str| !is_usable(path) && !path.split('/').any(|name| name == "..");
+        let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
+        let odd = Vec::from_iter(odd.filter(|odd| omissions::is_within(odd, path)));
+        let odd = omissions::of_paths(&odd);
+        if let Some(odd) = odd.as_ref().filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path))) {
+            return Err(Error::Invalid(odd.clone()));
+        }
+        let all = Vec::from_iter(files.iter().map(|file| &file.path).filter(|path| weights::is_weights(path)).cloned());
+        let count = files.len();
+        let word = word.map(str::to_lowercase);
+        if let Some(word) = &word {
+            if !weights::select(&mut files, |file| &file.path, &[format!("*{word}*")]) {
+                let some = &all[..all.len().min(30)];
+                return Err(Error::Missing(format!("no weight file has {word:?} in its path; there are {some:?}")));
+            }
+        } else if path.is_empty() {
+            weights::select(
+                &mut files,
+                |file| &file.path,
+                self.weights.get(&snapshot.source).map_or(&[], Vec::as_slice),
+            );
+        }
+        let selection = word.as_ref().map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
+        let lost = omissions::of_weights(&all, &files, path, &selection);
+        let with_word = |word: &str| address.at(&format!("{}--{word}", snapshot.commit));
+        let all_weights = (word.is_none() && files.len() < count).then(|| with_word(weights::ALL).to_string());
+        let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
+        let mut listing = Listing::below(fixed, &snapshot.repository, path, files)?;
+        listing.omissions.warnings.extend(lost.into_iter().chain(odd));
+        listing.omissions.all_weights = all_weights;
+        listing.snapshot = Some(snapshot);
+        Ok(listing)
+    }
+
+    /// Anyone may list a gated repository, and read its README.
+    async fn admitted(&self, listing: Listing, caller: &Caller) -> Result<Listing, Error> {
+        if let Some(largest) = listing.distinct().max_by_key(|file| (gate::protects(&file.path), file.size)) {
+            self.reader.admit(largest, caller).await?;
+        }
+        Ok(listing)
+    }
+
+    /// Gets the documents with which a model loads during an outage, and returns their keys.
+    pub(crate) async fn prepare_for_outage(&self, listing: &Listing, caller: &Caller) -> Result<Vec<Digest>, Error> {
+        let Some(snapshot) = &listing.snapshot else { return Ok(Vec::new()) };
+        let credential = self.catalog.credential(&snapshot.source, &caller.credential, caller.listener)?;
+        Ok(Box::pin(snapshot.prepare_for_outage(self.catalog.named(&snapshot.source)?, &credential)).await?)
+    }
+
+    async fn list_folder(
+        &self,
+        address: &Address,
+        source: &str,
+        bucket: &str,
+        prefix: &str,
+        caller: &Caller,
+    ) -> Result<Listing, Error> {
+        let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+        let (files, mut odd) = self.catalog.list_bucket(source, bucket, prefix, &credential).await?;
+        let mut files: Vec<File> = files.into_iter().map(|file| File::of_source(source, file)).collect();
+        odd.extend(omissions::remove_markers(&mut files));
+        let odd = omissions::of_paths(&odd);
+        if files.is_empty() {
+            return Err(
+                odd.map_or_else(|| Error::Missing("there is no such key, and none below it".into()), Error::Invalid)
+            );
+        }
+        let mut listing = Listing::new(address.clone(), &format!("{bucket}/{prefix}"), Shape::Directory, files)?;
+        listing.omissions.warnings.extend(odd);
+        Ok(listing)
     }
 
     async fn list_file(&self, address: &Address, name: &str, locator: &str, caller: &Caller) -> Result<Listing, Error> {
         let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
         let (context, size) = self.catalog.admit(name, locator, &credential, true).await?;
         let file = File::of_access(path::decode(locator), size, &context.access);
-        Listing::single(address.clone(), file)
+        // That of the access may be shortened.
+        let origin = file.origin.replacen(split_hash(&file.origin).0, &Origin::Source { name, locator }.to_string(), 1);
+        Listing::single(address.clone(), File { origin, ..file })
     }
 
     pub(crate) async fn list_put(&self, id: &PutId, path: &str) -> Result<Listing, Error> {

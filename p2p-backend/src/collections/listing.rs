@@ -13,7 +13,7 @@ use super::address::Address;
 use crate::cache::store::Retained;
 use crate::origin::Origin;
 use crate::scope;
-use crate::sources::Listed;
+use crate::sources::{Listed, Snapshot};
 
 #[derive(Debug, Clone)]
 pub(crate) struct File {
@@ -66,6 +66,11 @@ pub(crate) struct Listing {
     pub(crate) files: Vec<File>,
     /// The blob that lists the files of a put.
     pub(crate) index: Option<File>,
+    /// Only for a hub.
+    pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) omissions: api::Omissions,
+    /// The media type of a layer that is neither a file nor an archive of files.
+    pub(super) unreadable: Option<String>,
     by_object: HashMap<Object, usize>,
 }
 
@@ -83,7 +88,17 @@ impl Listing {
             }
         }
         let name = name.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned();
-        Ok(Self { address, name, shape, files, index: None, by_object })
+        Ok(Self {
+            address,
+            name,
+            shape,
+            files,
+            index: None,
+            snapshot: None,
+            omissions: api::Omissions::default(),
+            unreadable: None,
+            by_object,
+        })
     }
 
     /// Takes the file at `path`, or the directory.
@@ -140,6 +155,13 @@ impl Listing {
     }
 
     pub(crate) fn require_files(&self) -> Result<(), Error> {
+        if let Some(kind) = &self.unreadable {
+            return Err(Error::Invalid(format!(
+                "{}: a layer of the type {kind:?} has no file name, and is no archive of a known kind. Fetch it with the tool that \
+                 made it, or push its files with `oras push`. It can still be pinned and preheated",
+                self.address
+            )));
+        }
         let fix = "its layers are archives, not files; `nydusify convert` makes an image of it, which can be mounted";
         match self.shape {
             Shape::Layers { bootstrap: None } => Err(Error::Invalid(format!("{}: {fix}", self.address))),

@@ -35,6 +35,8 @@ use crate::upstream::Upstreams;
 
 /// Files that are read at once.
 const CONCURRENCY: usize = 8;
+/// The same for files of one piece, which wait for the latency of their origin.
+const SMALL_CONCURRENCY: usize = 64;
 /// Reads of a file. After wrong bytes from a peer the next one takes the origin's.
 const TRIES: u32 = 3;
 
@@ -267,9 +269,10 @@ impl Reader {
             let sums = self.prove_file(&file, caller, urgency, progress).await;
             sums.map(|sums| (file.object, sums)).map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
-        let files: Vec<File> = listing.distinct().cloned().collect();
+        let (small, large): (Vec<File>, Vec<File>) = listing.distinct().cloned().partition(|file| file.size <= PIECE);
+        let all = |files, at_once| futures::stream::iter(files).map(prove).buffer_unordered(at_once);
         let sums: HashMap<Object, Vec<u8>> =
-            futures::stream::iter(files).map(prove).buffer_unordered(CONCURRENCY).try_collect().await?;
+            futures::stream::select(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY)).try_collect().await?;
         Ok(listing.distinct().flat_map(|file| &sums[&file.object]).copied().collect())
     }
 

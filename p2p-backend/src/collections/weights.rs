@@ -1,5 +1,12 @@
 //! Selects among the formats and quantizations of a model. Files that hold no weights always stay.
 
+use std::collections::BTreeSet;
+
+/// The `WORD` that every weight file has in its path.
+pub(super) const ALL: &str = ".";
+const FRAMEWORKS: [&str; 5] = ["pytorch", "tf", "flax", "rust", "openvino"];
+/// With a digit after them, they begin the name of a precision.
+const PRECISIONS: [&str; 9] = ["q", "iq", "tq", "f", "bf", "fp", "int", "uint", "qint"];
 const EXTENSIONS: [&str; 20] = [
     "safetensors",
     "bin",
@@ -51,9 +58,53 @@ pub(super) fn is_weights(path: &str) -> bool {
     of_weights(path).is_some()
 }
 
+/// Returns the folder of a weight file, and its name without format, precision and shard.
+fn part_of(path: &str) -> Option<(&str, Vec<String>)> {
+    let (folder, name) = path.split_at(path.rfind('/').map_or(0, |at| at + 1));
+    let name = of_weights(name)?;
+    let mut words = Vec::from_iter(name.rsplit_once('.')?.0.split(['-', '_', '.']));
+    if let Some(of @ 1..) = words.iter().rposition(|word| *word == "of") {
+        words.truncate(of - 1);
+    }
+    let mut part = Vec::new();
+    let mut is_precision = false;
+    for word in words.into_iter().filter(|word| !FRAMEWORKS.contains(word)) {
+        let begins =
+            word.split_once(|c: char| c.is_ascii_digit()).is_some_and(|(letters, _)| PRECISIONS.contains(&letters));
+        // As in `q4_k_m`.
+        is_precision = begins || (is_precision && (word.len() <= 2 || word == "xxs"));
+        part.extend((!is_precision).then(|| word.to_owned()));
+    }
+    Some((folder, part))
+}
+
+/// Returns each folder that a selection leaves without weights, and in the others one file of each part that it drops.
+pub(super) fn lost<'p>(all: impl Iterator<Item = &'p str>, kept: impl Iterator<Item = &'p str>) -> Vec<String> {
+    let mut parts: BTreeSet<_> = kept.filter_map(part_of).collect();
+    let folders: BTreeSet<&str> = parts.iter().map(|(folder, _)| *folder).chain([""]).collect();
+    let named = all.filter_map(|path| {
+        let (folder, part) = part_of(path)?;
+        parts.insert((folder, part)).then_some(if folders.contains(folder) { path } else { folder })
+    });
+    BTreeSet::from_iter(named).into_iter().map(str::to_owned).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_formats_of_a_kept_part_are_no_loss() {
+        for (kept, dropped, expected) in [
+            ("model.safetensors", "pytorch_model.bin tf_model.h5 2_Dense/pytorch_model.bin 2_Dense/a.pt", "2_Dense/"),
+            ("model-00001-of-00002.safetensors", "pytorch_model.bin.index.json colbert_linear.pt", "colbert_linear.pt"),
+            ("m-7b-Q4_K_M.gguf", "m-7b-IQ2_XXS.gguf m-7b-f16.gguf mmproj-m-7b-f16.gguf", "mmproj-m-7b-f16.gguf"),
+            ("u/diffusion_pytorch_model.fp16.safetensors", "u/diffusion_pytorch_model.bin all.ckpt", "all.ckpt"),
+            ("m-q4_0.gguf", "m-q8_0-vae.gguf config.json", "m-q8_0-vae.gguf"),
+        ] {
+            assert_eq!(lost(kept.split(' ').chain(dropped.split(' ')), kept.split(' ')).join(" "), expected);
+        }
+    }
 
     #[test]
     fn first_matching_pattern_selects_weights_only() {

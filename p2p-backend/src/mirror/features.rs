@@ -25,6 +25,7 @@ use crate::settings::Settings;
 use crate::sources::catalog::Catalog;
 use crate::status::Status;
 use crate::tasks::Tasks;
+use crate::upstream::hub::shortcut;
 use crate::{documents, status};
 
 /// What is done for each record of the ledger, again and again.
@@ -112,6 +113,7 @@ impl Features {
         PeerRoutes::default()
             .with(documents::GET, &services.documents, Documents::answer_get)
             .with(documents::OFFER, &services.documents, Documents::answer_offer)
+            .with(shortcut::LOCATE, &Arc::from(&services.sources[..]), shortcut::answer_peer)
             .with(KEEP, &self.replicas, Replicas::answer_peer)
             .with(ORDER, &self.worker, Worker::answer_order)
             .with(DEMAND, &self.worker, Worker::answer_demand)

@@ -7,7 +7,7 @@ use axum::extract::{Extension, Request};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, Method, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use nydus_control::listener::{Connection, is_proxied};
 use nydus_host::input;
 use url::Url;
@@ -18,6 +18,7 @@ use crate::origin::Listener;
 use crate::proxy::Proxy;
 use crate::proxy::logins::Logins;
 use crate::proxy::prefixed::Prefixed;
+use crate::proxy::request::Refused;
 use crate::settings::PrepareError;
 use crate::settings::proxy::{ProxyConfig, Rule};
 use crate::sources::catalog::Catalog;
@@ -116,6 +117,14 @@ impl Front {
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
+        let path = request.uri().path();
+        if !path.starts_with("/v2")
+            && !is_tunnel
+            && let Err(refused @ Refused::Path(_)) =
+                self.proxy.parser.read(request.method(), request.uri(), request.headers())
+        {
+            return self.refuse(refused.status(), &format!("{refused}. {}", self.sources.routes()));
+        }
         if self.models.serves(&request) {
             return Box::pin(self.models.clone().answer(request)).await;
         }
@@ -163,7 +172,10 @@ impl Front {
         let labels = ResponseLabels { kind: "refused", code: status.as_u16() };
         self.metrics.requests.get_or_create(&labels).inc();
         let headers = [("x-dragonfly-error-type", "proxy"), (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff")];
-        (status, headers, format!("nydus-p2p: {why}\n")).into_response()
+        let mut answer = (status, headers, format!("nydus-p2p: {why}\n")).into_response();
+        // A hub's clients print it, also for HEAD.
+        answer.headers_mut().extend(why.parse().ok().map(|why| (HeaderName::from_static("x-error-message"), why)));
+        answer
     }
 }
 

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
+use nydus_control::socket::collections::RetryAfter;
 use nydus_host::space::Size;
 use nydus_rafs::Digest;
 use nydus_registry::http::BULK;
@@ -112,12 +113,13 @@ impl ModelRegistry {
                 tracing::warn!(path = request.uri.path(), %error, "could not make an image");
             }
             tracing::debug!(path = request.uri.path(), %error, "refused");
+            let wait = RetryAfter::find(&error.to_string()).map_or(1, |wait| wait.0.as_secs()).to_string();
             let (code, header) = match error {
                 Error::Unauthorized(_) => ("UNAUTHORIZED", Some((WWW_AUTHENTICATE, "Basic realm=\"nydus-p2p\""))),
                 Error::Forbidden(_) => ("DENIED", None),
                 Error::Missing(_) => ("NAME_UNKNOWN", None),
                 Error::Invalid(_) => ("NAME_INVALID", None),
-                Error::Busy(_) => ("TOOMANYREQUESTS", Some((RETRY_AFTER, "1"))),
+                Error::Busy(_) => ("TOOMANYREQUESTS", Some((RETRY_AFTER, &*wait))),
                 _ => ("UNAVAILABLE", None),
             };
             let body = Json(json!({"errors": [{"code": code, "message": format!("nydus-p2p: {error}")}]}));

@@ -129,7 +129,8 @@ impl Seeder {
         if self.worker.driver.slow_peers().contains(&home.peer()) {
             return Err("its home node is slow".into());
         }
-        let order = Order { total: part.bytes(), parts: vec![part.clone()], unless_held: true }.unscoped();
+        let order =
+            Order { total: part.bytes(), parts: vec![part.clone()], unless_held: true, snapshot: None }.unscoped();
         let order = serde_json::to_vec(&order).map_err(|error| error.to_string())?;
         let answer =
             tokio::time::timeout(ORDER_TIMEOUT, self.peers.ask_member(&home, ORDER, order.into(), MAX_ANSWER)).await;

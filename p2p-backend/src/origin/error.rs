@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
+use nydus_control::socket::collections::RetryAfter;
 use nydus_registry::http::HttpError;
 use nydus_registry::registry::{Refusal, RegistryError};
 
@@ -25,6 +26,9 @@ pub(crate) enum UpstreamError {
     /// Rate-limited.
     #[error("{by} returned 429")]
     Busy { by: String, retry_after: Option<Duration>, body: Bytes },
+    /// A hub limits the requests of one identity and kind, which says nothing about others.
+    #[error("{by} has reached its rate limit for {whom}{}", RetryAfter(*wait))]
+    Limited { by: String, whom: &'static str, kind: &'static str, wait: Duration },
     /// A server error.
     #[error("{by} returned {status}")]
     Broken { by: String, status: StatusCode, body: Bytes },
@@ -103,6 +107,11 @@ impl UpstreamError {
         matches!(self, Self::Refused { .. })
     }
 
+    /// Whether another credential may fare better.
+    pub(crate) fn concerns_credential(&self) -> bool {
+        matches!(self, Self::Refused { .. } | Self::Limited { .. })
+    }
+
     /// Whether the upstream has answered with something that cannot be used.
     pub(crate) fn is_invalid(&self) -> bool {
         matches!(self, Self::Invalid { .. } | Self::Mismatch { .. })
@@ -115,7 +124,7 @@ impl UpstreamError {
 
     /// Whether it concerns the upstream's health, so that an operator can act.
     pub(crate) fn is_upstream_fault(&self) -> bool {
-        !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Entangled)
+        !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Limited { .. } | Self::Entangled)
     }
 
     /// Whether the upstream is unreachable or timed out.

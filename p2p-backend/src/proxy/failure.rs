@@ -82,7 +82,7 @@ impl Failure {
             Self::Unchecked(_) | Self::Size | Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
             Self::Upstream(error) => match &**error {
                 UpstreamError::Refused { status, .. } if matches!(status.as_u16(), 401 | 403 | 404 | 410) => *status,
-                UpstreamError::Busy { .. } => StatusCode::TOO_MANY_REQUESTS,
+                UpstreamError::Busy { .. } | UpstreamError::Limited { .. } => StatusCode::TOO_MANY_REQUESTS,
                 UpstreamError::Silent { .. } => StatusCode::GATEWAY_TIMEOUT,
                 UpstreamError::Entangled => StatusCode::SERVICE_UNAVAILABLE,
                 _ => StatusCode::BAD_GATEWAY,

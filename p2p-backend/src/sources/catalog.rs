@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::HeaderValue;
+use nydus_control::socket::collections::{check_paths, is_unambiguous};
 use nydus_scheduler::Object;
 use url::Url;
 
@@ -22,7 +23,7 @@ use crate::upstream::source::path;
 use crate::upstream::source::question::successful;
 
 /// Files of a bucket that are asked about at once.
-const CONCURRENCY: usize = 16;
+const CONCURRENCY: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Listed {
@@ -30,6 +31,11 @@ pub(crate) struct Listed {
     pub(crate) size: u64,
     pub(crate) object: Object,
     pub(crate) locator: String,
+}
+
+/// Whether a listed path can be sent to a source, and be that of a file in a directory.
+pub(crate) fn is_usable(path: &str) -> bool {
+    is_unambiguous(path.as_bytes()) && check_paths([path]).is_ok()
 }
 
 /// What a URL or a locator names at a source.
@@ -55,7 +61,7 @@ impl Catalog {
         Arc::new(Self { endpoints: services.sources.iter().map(endpoint).collect() })
     }
 
-    fn sources(&self) -> impl Iterator<Item = &Arc<Source>> {
+    pub(super) fn sources(&self) -> impl Iterator<Item = &Arc<Source>> {
         self.endpoints.iter().map(|endpoint| &endpoint.source)
     }
 
@@ -64,7 +70,7 @@ impl Catalog {
         found.ok_or_else(|| Failure::Source(name.to_owned()))
     }
 
-    fn named(&self, name: &str) -> Result<&Arc<Source>, Failure> {
+    pub(crate) fn named(&self, name: &str) -> Result<&Arc<Source>, Failure> {
         self.endpoint(name).map(|endpoint| &endpoint.source)
     }
 
@@ -92,17 +98,21 @@ impl Catalog {
         let authorization = for_hub.or_else(|| theirs.authorization.clone());
         let query = theirs.query.clone();
         let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
-        Ok(Credential { authorization, query, is_lent, filter: None })
+        Ok(Credential { authorization, query, is_lent, spelling: theirs.spelling.clone(), ..Credential::default() })
     }
 
-    /// Returns the source with the longest URL above `url`, and the locator there.
+    /// Returns the source with the longest URL above `url`, and the path there as `url` spells it.
     pub(crate) fn source_of(&self, url: &Url) -> Option<(&str, String)> {
         let path = path::canonical(url.path())?;
         let below =
             self.sources().filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
+        let depth = |source: &Source| {
+            let base = path::canonical(source.client.url.path())?;
+            path.starts_with(&base).then(|| base.matches('/').count())
+        };
         let below =
-            below.filter_map(|source| Some((&*source.client.name, path.strip_prefix(source.client.url.path())?)));
-        below.min_by_key(|(_, locator)| locator.len()).map(|(name, locator)| (name, locator.to_owned()))
+            below.filter_map(|source| Some((&*source.client.name, url.path().splitn(depth(source)? + 1, '/').last()?)));
+        below.min_by_key(|(_, rest)| rest.len()).map(|(name, rest)| (name, rest.to_owned()))
     }
 
     /// The same if that source is a file server.
@@ -142,24 +152,30 @@ impl Catalog {
         Box::pin(hub::list(self.endpoint(name)?, repository, revision, credential)).await
     }
 
-    /// Returns the files below `prefix`, which ends with a slash unless it is empty.
+    /// Returns the files below `prefix`, which ends with a slash unless it is empty. Also returns the keys that cannot be asked for.
     pub(crate) async fn list_bucket(
         &self,
         name: &str,
         bucket: &str,
         prefix: &str,
         credential: &Credential,
-    ) -> Result<Vec<Listed>, Failure> {
+    ) -> Result<(Vec<Listed>, Vec<String>), Failure> {
         let source = self.named(name)?;
         let mut keys = bucket::keys(&source.client, bucket, prefix, credential).await?;
-        // Consoles make an empty object for each folder.
-        keys.retain(|key| !key.ends_with('/') && key.starts_with(prefix));
+        // Consoles and Hadoop make an empty object for each folder.
+        keys.retain(|key| !key.ends_with('/') && !key.ends_with("_$folder$") && key.starts_with(prefix));
+        let odd = keys.extract_if(.., |key| !is_usable(&key[prefix.len()..])).collect();
         let describe = |key: String| async move {
             let locator = locator_of_key(&source.client, bucket, &key).ok_or(Failure::Path)?;
             let (context, size) = self.admit(name, &locator, credential, true).await?;
-            Ok(Listed { path: key[prefix.len()..].to_owned(), size, object: context.access.object, locator })
+            Ok::<_, Failure>(Listed {
+                path: key[prefix.len()..].to_owned(),
+                size,
+                object: context.access.object,
+                locator,
+            })
         };
-        futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await
+        Ok((futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await?, odd))
     }
 
     /// Returns the context and the size of a file that the caller may read. A listing `revalidates`: it names the file as it is now.

@@ -24,6 +24,8 @@ use super::failure::Failure;
 use super::hub;
 use super::request::Request;
 use super::resume::{ResumeVerifier, SentPrefixes};
+use super::slow_resume::{SlowResume, Trickle};
+use super::uncached::Reason;
 use crate::cache::document::Document;
 use crate::cache::hash::WholeHash;
 use crate::cache::store::{Pin, Store};
@@ -44,6 +46,7 @@ use crate::transfer::verification::Verification;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
 use crate::upstream::source::question::successful;
 use crate::upstream::source::{Source, file_name, path};
+use crate::upstream::{files, index};
 
 /// Begins the name of the files of an index.
 pub(super) const PACKAGES: &str = "packages of source ";
@@ -57,7 +60,7 @@ const RESPONSE_HEADERS: [HeaderName; 5] =
 pub(super) struct File {
     pub(super) document: Document,
     pub(super) locator: String,
-    /// With which the source gave the document.
+    /// With which it is read.
     pub(super) credential: Credential,
 }
 
@@ -66,6 +69,8 @@ struct Opened {
     range: Range<u64>,
     reader: BlobReader,
     first: Option<Bytes>,
+    /// Set while the reader is still before the range.
+    trickle: Option<Box<Trickle>>,
 }
 
 /// Serves the files of one source.
@@ -74,7 +79,7 @@ pub(super) struct Endpoint {
     driver: Arc<Driver>,
     store: Arc<Store>,
     names: Arc<Names>,
-    metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<Metrics>,
     keys: AuthKeys,
     pub(super) source: Arc<Source>,
     sent: Arc<SentPrefixes>,
@@ -89,6 +94,7 @@ impl Endpoint {
         sent: &Arc<SentPrefixes>,
         prefetch: bool,
     ) -> Arc<Self> {
+        Reason::start_at_zero(&services.metrics, &source.client.name);
         Arc::new(Self {
             driver: services.driver.clone(),
             store: services.store.clone(),
@@ -135,7 +141,7 @@ impl Endpoint {
                 request.headers.get(IF_RANGE).is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
             let asked = request.header(RANGE).filter(|_| is_same);
             match self.open_range(&file, access, size, asked, request.headers.contains_key(BULK)).await {
-                Ok((Opened { range, reader, first }, is_partial)) => {
+                Ok((Opened { range, reader, first, trickle }, is_partial)) => {
                     if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
                         reader.prefetch_rest();
                     }
@@ -145,7 +151,12 @@ impl Endpoint {
                         *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
                     }
                     answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
-                    *answer.body_mut() = body::stream(first, reader, self.source.timeouts.stall, self.served(), permit);
+                    let stall = self.source.timeouts.stall;
+                    let served = self.served();
+                    *answer.body_mut() = match trickle {
+                        Some(trickle) => SlowResume { reader, trickle, stall, served, permit }.into_body(),
+                        None => body::stream(first, reader, stall, served, permit),
+                    };
                     return Ok(answer);
                 }
                 // The file or the rights to it may have changed since its document.
@@ -193,24 +204,14 @@ impl Endpoint {
         if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
             return Err(Failure::Corrupt);
         }
-        self.driver.admit(&access, size);
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
-        self.note_name(&file.locator, access.object, size, access.caller.is_none());
-        let key = self.keys.key(&access);
-        let credential = file.credential.clone();
         let whole = range == (0..size) || is_open_ended(asked);
-        let context = Arc::new(FetchContext {
-            key,
-            credential,
-            whole,
-            is_bulk,
-            ..FetchContext::new(access).ok_or(Failure::Path)?
-        });
+        let context = Arc::new(FetchContext { whole, is_bulk, ..self.context(file, access, size)? });
         let (mut opened, is_partial) = match self.resume(&pin, &context, range).await? {
             Some(opened) => (opened, is_partial),
             None => (self.verified(&pin, &context, 0..size), false),
         };
-        if opened.first.is_none() {
+        if opened.first.is_none() && opened.trickle.is_none() {
             let limit = self.source.timeouts.headers.saturating_sub(begun.elapsed());
             opened.first = body::first_bytes(&mut opened.reader, limit).await.map_err(Failure::Upstream)?;
         }
@@ -234,10 +235,10 @@ impl Endpoint {
                 None => self.reader(pin, context, range.clone()),
             },
         };
-        Opened { range, reader, first: None }
+        Opened { range, reader, first: None, trickle: None }
     }
 
-    /// Opens a range; none if it continues a download whose beginning is wrong, or cannot be hashed before the caller gives up.
+    /// Opens a range; none if it continues a download whose beginning is wrong.
     async fn resume(
         &self,
         pin: &Pin,
@@ -245,7 +246,12 @@ impl Endpoint {
         range: Range<u64>,
     ) -> Result<Option<Opened>, Failure> {
         if !context.whole {
-            return Ok(Some(Opened { reader: self.reader(pin, context, range.clone()), range, first: None }));
+            return Ok(Some(Opened {
+                reader: self.reader(pin, context, range.clone()),
+                range,
+                first: None,
+                trickle: None,
+            }));
         }
         let is_wrong = || range.start > 0 && self.sent.of(&pin.digest()).is_some_and(|record| record.is_wrong);
         if is_wrong() {
@@ -255,14 +261,20 @@ impl Endpoint {
         let wanted = range.end - range.start;
         let end = tokio::time::Instant::now() + self.source.timeouts.headers;
         while let early @ 1.. = opened.reader.left().saturating_sub(wanted) {
-            // Cached bytes are ready at once, so the timeout alone would never be polled.
+            if tokio::time::Instant::now() >= end {
+                let reader = |part| self.reader(pin, context, part);
+                opened.trickle = Some(Trickle::new(&self.sent, pin.digest(), range, reader).into());
+                break;
+            }
+            // Cached bytes are ready at once.
             tokio::task::yield_now().await;
             match tokio::time::timeout_at(end, opened.reader.next()).await {
-                Ok(Ok(Some(bytes))) if tokio::time::Instant::now() < end => {
+                Ok(Ok(Some(bytes))) => {
                     opened.first = (bytes.len() as u64 > early).then(|| bytes.slice(early as usize..));
                 }
                 Ok(Err(error)) if !is_wrong() => return Err(Failure::Upstream(error)),
-                _ => return Ok(None),
+                Ok(_) => return Ok(None),
+                Err(_) => {}
             }
         }
         Ok(Some(opened))
@@ -275,19 +287,6 @@ impl Endpoint {
             metrics.served.clone(),
             metrics.served_by_source.get_or_create(&NameLabel::new(&self.source.client.name)).clone(),
         ]
-    }
-
-    /// Sends a caller's read to `url`.
-    pub(super) async fn forward(
-        &self,
-        request: &Request,
-        url: url::Url,
-        credential: &Credential,
-    ) -> Result<reqwest::Response, Failure> {
-        let with =
-            |outgoing: Outgoing, name: HeaderName| outgoing.with(name.clone(), request.headers.get(name).cloned());
-        let outgoing = REQUEST_HEADERS.into_iter().fold(Outgoing::new(request.method.clone(), url), with);
-        Ok(self.source.client.send(outgoing, credential).await?)
     }
 
     /// Returns a response of the source as it is, but for its headers. With a `hash` its end is held back unless it matches.
@@ -332,13 +331,18 @@ impl Endpoint {
         let resolved = self.source.resolve(&file.locator, &file.credential).await?;
         let url = resolved.url;
         let document = successful(resolved.document)?;
+        Reason::of(self.source.kind, &document).report(self, request);
         let hash = document.object().zip(document.head.size).and_then(|(object, size)| WholeHash::new(object.0, size));
         let asked = request.header(RANGE);
         let size = document.head.size.unwrap_or_default();
         let is_bounded =
             matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
         if hash.is_none() {
-            return Ok(self.relay(self.forward(request, url, &file.credential).await?, None, permit));
+            return Ok(self.relay(
+                self.source.client.send(forwarded(request, url), &file.credential).await?,
+                None,
+                permit,
+            ));
         }
         // A resume gets the whole, because its beginning cannot be checked.
         let range = request.headers.get(RANGE).cloned().filter(|_| is_bounded);
@@ -369,10 +373,10 @@ impl Endpoint {
         }
         let (document, credential) = match self.source.kind {
             Kind::HuggingFace => hub::describe(&self.source, locator, credential).await?,
-            _ => (
-                self.source.document(self.source.about_file(locator, credential).revalidated(revalidates)).await?,
-                credential.clone(),
-            ),
+            Kind::PyPi => {
+                (index::describe_file(&self.source, locator, credential, revalidates).await?, credential.clone())
+            }
+            Kind::Files => (files::describe(&self.source, locator, credential, revalidates).await?, credential.clone()),
         };
         let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
         if file.document.head.size == Some(0) {
@@ -381,11 +385,20 @@ impl Endpoint {
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
         self.driver.wake(access.object.0).await;
         self.driver.agreed_size(access.object, size, &self.source.client.label())?;
+        Ok((self.context(&file, access, size)?, size))
+    }
+
+    /// Tells the scheduler that a file may be read, and returns how.
+    fn context(&self, file: &File, access: Access, size: u64) -> Result<FetchContext, Failure> {
+        if file.credential.is_reserve {
+            self.driver.admit(&access.by(None), size);
+        }
         self.driver.admit(&access, size);
-        self.note_name(locator, access.object, size, access.caller.is_none());
-        let key = self.keys.key(&access);
-        let credential = file.credential;
-        Ok((FetchContext { key, credential, ..FetchContext::new(access).ok_or(Failure::Path)? }, size))
+        self.note_name(&file.locator, access.object, size, file.document.head.is_public);
+        let mut credential = file.credential.clone();
+        // The origin may have only the hash of the locator.
+        credential.spelling.get_or_insert_with(|| file.locator.as_str().into());
+        Ok(FetchContext { key: self.keys.key(&access), credential, ..FetchContext::new(access).ok_or(Failure::Path)? })
     }
 
     /// Records what the operator calls a file: its model, its URL, or its group.
@@ -404,6 +417,12 @@ impl Endpoint {
         };
         self.names.note_file(name, object, size, is_public);
     }
+}
+
+/// Returns a caller's read as a request for `url`.
+pub(super) fn forwarded(request: &Request, url: url::Url) -> Outgoing {
+    let with = |outgoing: Outgoing, name: HeaderName| outgoing.with(name.clone(), request.headers.get(name).cloned());
+    REQUEST_HEADERS.into_iter().fold(Outgoing::new(request.method.clone(), url), with)
 }
 
 /// Returns a body of which nothing is known, so that no length is stated for it.

@@ -18,6 +18,15 @@ pub(crate) enum Failure {
     Route,
     #[error("no source {0:?} of this kind is configured on this mirror; add a [[source]] entry to its configuration")]
     Source(String),
+    /// One of those two, with the routes that exist.
+    #[error("{0}. {1}")]
+    Unrouted(Box<Failure>, String),
+    /// A hub does not tell a missing repository from a private one.
+    #[error(
+        "the hub knows no such repository: check its spelling, and its prefix if it is no model \
+         (datasets/, spaces/, kernels/). A private one is found only with its token, in HF_TOKEN or a pull secret"
+    )]
+    Repository(StatusCode),
     #[error("the path has `.`, `..`, a backslash or a control character; name the file directly")]
     Path,
     #[error("only downloads are served; send this request to the source itself")]
@@ -35,7 +44,7 @@ pub(crate) enum Failure {
     )]
     Corrupt,
     #[error(
-        "the file cannot be shared: its server states no strong ETag or no length, or its path exceeds about 450 bytes; download it directly"
+        "the file cannot be shared: its server states no strong ETag or no length, or it exceeds 1 TiB; download it directly"
     )]
     Unshared,
     #[error("{0}")]
@@ -66,6 +75,8 @@ impl Failure {
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::Route | Self::Source(_) | Self::Path | Self::Unshared => StatusCode::BAD_REQUEST,
+            Self::Unrouted(cause, _) => cause.status(),
+            Self::Repository(status) => *status,
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Body(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
@@ -74,7 +85,7 @@ impl Failure {
             Self::Precondition => StatusCode::PRECONDITION_FAILED,
             Self::Upstream(error) => match &**error {
                 UpstreamError::Refused { status, .. } if matches!(status.as_u16(), 401 | 403) => *status,
-                UpstreamError::Busy { .. } => StatusCode::TOO_MANY_REQUESTS,
+                UpstreamError::Busy { .. } | UpstreamError::Limited { .. } => StatusCode::TOO_MANY_REQUESTS,
                 UpstreamError::Silent { .. } => StatusCode::GATEWAY_TIMEOUT,
                 _ => StatusCode::BAD_GATEWAY,
             },
@@ -104,11 +115,18 @@ impl Failure {
             Self::Range { size } => {
                 headers.extend(format!("bytes */{size}").parse().ok().map(|range| (CONTENT_RANGE, range)));
             }
-            Self::Upstream(error) => {
-                if let UpstreamError::Busy { retry_after: Some(after), .. } = **error {
-                    headers.insert(RETRY_AFTER, after.as_secs().into());
+            Self::Upstream(error) => match **error {
+                UpstreamError::Busy { retry_after: Some(after), .. } => {
+                    _ = headers.insert(RETRY_AFTER, after.as_secs().into());
                 }
-            }
+                // Some releases of the hub's client read only the second.
+                UpstreamError::Limited { kind, wait, .. } => {
+                    headers.insert(RETRY_AFTER, wait.as_secs().into());
+                    let limit = format!("\"{kind}\";r=0;t={}", wait.as_secs()).parse().ok();
+                    headers.extend(limit.map(|limit| (http::HeaderName::from_static("ratelimit"), limit)));
+                }
+                _ => {}
+            },
             _ => {}
         }
         *answer.status_mut() = self.status();

@@ -3,28 +3,39 @@
 use axum::response::Response;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::endpoint::{Endpoint, File};
+use super::endpoint::{Endpoint, File, forwarded};
 use super::failure::Failure;
 use super::request::Request;
+use super::uncached::Reason;
 use crate::origin::Credential;
+use crate::upstream::files::{describe, url};
 use crate::upstream::source::question::successful;
 
 /// Passes a download through, without the cache.
 pub(super) async fn relay(
     endpoint: &Endpoint,
     request: &Request,
+    reason: Reason,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
     let credential = credential(request);
-    let response = endpoint.forward(request, source.url(&request.path, request.query.as_deref()), &credential).await?;
+    let response = source.client.send(forwarded(request, url(source, &request.path, &credential)), &credential).await?;
+    if response.status().is_success() {
+        reason.report(endpoint, request);
+    }
     Ok(endpoint.relay(response, None, permit))
 }
 
 fn credential(request: &Request) -> Credential {
     // With the account a query could reach more than files, such as a bucket's policy.
     let is_lent = request.credential.is_lent && request.query.is_none();
-    Credential { is_lent, query: request.query.as_deref().map(Into::into), ..request.credential.clone() }
+    Credential {
+        is_lent,
+        spelling: Some(request.spelling.as_str().into()),
+        query: request.query.as_deref().map(Into::into),
+        ..request.credential.clone()
+    }
 }
 
 pub(super) async fn answer(
@@ -35,15 +46,14 @@ pub(super) async fn answer(
     let source = &endpoint.source;
     let locator = request.path.clone();
     let credential = credential(request);
-    let question = source.about_file(&locator, &credential).revalidated(request.revalidates);
-    let document = source.document(question).await?;
+    let document = describe(source, &locator, &credential, request.revalidates).await?;
     let is_relayed = match request.method {
         // The URL may be signed for HEAD alone.
         http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),
         _ => !document.head.is_refusal && document.object().is_none(),
     };
     if is_relayed {
-        return relay(endpoint, request, permit).await;
+        return relay(endpoint, request, Reason::of(source.kind, &document), permit).await;
     }
     endpoint.download(request, File { document: successful(document)?, locator, credential }, permit).await
 }

@@ -21,7 +21,7 @@ use super::failure::Failure;
 use super::request::Request;
 use crate::serve::conditional::Precondition;
 use crate::upstream::index::page::Format;
-use crate::upstream::index::{about_page, name};
+use crate::upstream::index::{about_page, describe_file, name};
 use crate::upstream::source::Source;
 use crate::upstream::source::question::successful;
 
@@ -45,10 +45,11 @@ pub(super) async fn answer(
         ["files", _, _, ..] => {
             let locator = request.path["files/".len()..].to_owned();
             let credential = request.credential.clone();
-            let document = successful(
-                source.document(source.about_file(&locator, &credential).revalidated(request.revalidates)).await?,
-            )?;
-            let caching = if document.head.is_immutable { "private, max-age=31536000, immutable" } else { "no-cache" };
+            let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
+            // Other indexes let a file be uploaded again.
+            let lasts = document.head.is_immutable
+                && document.header(CACHE_CONTROL.as_str()).is_some_and(|it| it.contains("immutable"));
+            let caching = if lasts { "private, max-age=31536000, immutable" } else { "no-cache" };
             let mut answer = endpoint.download(request, File { document, locator, credential }, permit).await?;
             if answer.status().is_success() {
                 answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(caching));
@@ -60,7 +61,7 @@ pub(super) async fn answer(
 }
 
 async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<Response, Failure> {
-    let question = about_page(source, project, Format::accepted(request.header(ACCEPT)), &request.credential);
+    let question = about_page(source, project, Format::accepted(request.header(ACCEPT)), &request.credential).await;
     let mut answer = respond(&successful(source.document(question.revalidated(request.revalidates)).await?)?);
     answer
         .headers_mut()

@@ -13,6 +13,8 @@ pub(super) struct Request {
     pub(super) method: Method,
     /// Below the source's route; canonical.
     pub(super) path: String,
+    /// The same as the caller has written it.
+    pub(super) spelling: String,
     pub(super) query: Option<String>,
     pub(super) headers: HeaderMap,
     /// The caller's own, else the lent account if its listener has one.
@@ -38,6 +40,7 @@ impl Request {
         Ok(Self {
             method: parts.method.clone(),
             path: path::canonical(rest).ok_or(Failure::Path)?,
+            spelling: rest.to_owned(),
             query: parts.uri.query().filter(|query| !query.is_empty()).map(str::to_owned),
             headers: parts.headers.clone(),
             credential,
@@ -49,7 +52,16 @@ impl Request {
     /// Returns a GET that the mirror makes for a caller.
     pub(super) fn own(path: String, credential: &Credential) -> Self {
         let (query, headers, revalidates, base) = Default::default();
-        Self { method: Method::GET, path, query, headers, credential: credential.clone(), revalidates, base }
+        Self {
+            method: Method::GET,
+            spelling: path.clone(),
+            path,
+            query,
+            headers,
+            credential: credential.clone(),
+            revalidates,
+            base,
+        }
     }
 
     pub(super) fn is_read(&self) -> bool {

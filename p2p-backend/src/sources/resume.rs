@@ -28,7 +28,10 @@ const MAX_MISMATCHES: u32 = 3;
 /// For so long.
 const REFUSAL_SECONDS: u64 = 60;
 
-/// A length, and the hash of so many bytes.
+/// Marks an offset, which an earlier release takes for a length that no file has.
+const OFFSET: u64 = 1 << 63;
+
+/// A length, and the hash of so many bytes. Or [`OFFSET`] with an offset, and the few bytes that were sent there.
 type Prefix = (u64, Vec<u8>);
 
 /// The records of all objects, which `DATA_DIR/resumes` holds as postcard.
@@ -64,6 +67,22 @@ impl SentPrefixes {
 
     pub(super) fn of(&self, digest: &Digest) -> Option<Record> {
         lock(&self.records).get(&digest.0).filter(|record| seconds_since_1970() < record.changed + LIFETIME).cloned()
+    }
+
+    pub(super) fn note_wrong(&self, digest: &Digest) {
+        self.update(digest, |record| record.is_wrong = true);
+    }
+
+    /// Records bytes that were sent before the hash had reached them.
+    pub(super) fn note_unhashed(&self, digest: &Digest, offset: u64, bytes: Vec<u8>) {
+        self.note(digest, (OFFSET | offset, bytes));
+    }
+
+    fn note(&self, digest: &Digest, prefix: Prefix) {
+        self.update(digest, |record| {
+            record.prefixes.retain(|known| *known != prefix);
+            record.prefixes.push(prefix);
+        });
     }
 
     /// Writes the file at once: responses also break off when the daemon ends, and then no task would run.
@@ -127,8 +146,14 @@ impl Verifier for ResumeVerifier {
             until_there.update(&bytes[..(length - start) as usize]);
             until_there.so_far() != *hash
         };
-        if self.prefixes.iter().filter(|(length, _)| (start + 1..=end).contains(length)).any(differs) {
-            self.sent.update(&self.digest, |record| record.is_wrong = true);
+        let has_other_bytes = |(marked, sent): &Prefix| {
+            let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
+            here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
+        };
+        if self.prefixes.iter().filter(|(length, _)| (start + 1..=end).contains(length)).any(differs)
+            || self.prefixes.iter().filter(|(marked, _)| *marked >= OFFSET).any(has_other_bytes)
+        {
+            self.sent.note_wrong(&self.digest);
             if self.range.start > 0 {
                 return self.reject(Rejection::Prefix);
             }
@@ -155,11 +180,7 @@ impl Verifier for ResumeVerifier {
 impl Drop for ResumeVerifier {
     fn drop(&mut self) {
         if self.range.start < self.at && self.at < self.range.end {
-            let prefix = (self.at, self.hash.so_far());
-            self.sent.update(&self.digest, |record| {
-                record.prefixes.retain(|known| *known != prefix);
-                record.prefixes.push(prefix);
-            });
+            self.sent.note(&self.digest, (self.at, self.hash.so_far()));
         }
     }
 }
@@ -192,6 +213,15 @@ mod tests {
         assert_eq!(send(dir.path(), 0, &[b"0X23"]), (Ok(()), Some(false)));
         assert_eq!(send(dir.path(), 3, &[FILE]), (Err(Rejection::Prefix), Some(true)));
         assert_eq!(send(dir.path(), 0, &[FILE]), (Ok(()), Some(true)), "another client may have the same");
+    }
+
+    #[test]
+    fn bytes_ahead_of_the_hash_are_checked_by_the_next_resume() {
+        for (ahead, expected) in [(b"345", (Ok(()), None)), (b"34X", (Err(Rejection::Prefix), Some(true)))] {
+            let dir = tempfile::tempdir().unwrap();
+            SentPrefixes::load(dir.path()).note_unhashed(&nydus_rafs::Algorithm::Sha256.digest(FILE), 3, ahead.into());
+            assert_eq!(send(dir.path(), 6, &[b"0123", b"456789"]), expected);
+        }
     }
 
     #[test]

@@ -190,7 +190,7 @@ impl BlobReader {
                         match end {
                             End::Stored => None,
                             // The refusal of another caller's token does not apply to this one.
-                            End::Failed(error) if !(error.is_refusal() && other) => return Err(error),
+                            End::Failed(error) if !(error.concerns_credential() && other) => return Err(error),
                             End::Failed(_) | End::Unstored | End::Abandoned => {
                                 if matches!(end, End::Unstored) {
                                     self.go_direct();

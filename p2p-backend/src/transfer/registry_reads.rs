@@ -175,6 +175,8 @@ impl Transfer {
                 UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
                 // A peer that lists the registry then reads it itself.
                 UpstreamError::Unlisted { .. } => ReadEnd::Denied,
+                // A backoff would also hold up other accounts, and reads of the hub's CDN.
+                UpstreamError::Limited { .. } => ReadEnd::Denied,
                 UpstreamError::Busy { retry_after, .. } => {
                     ReadEnd::RateLimited(retry_after.unwrap_or(Duration::from_secs(1)))
                 }

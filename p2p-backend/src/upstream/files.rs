@@ -2,8 +2,12 @@
 
 pub(crate) mod bucket;
 
-use super::source::question::SourceError;
-use super::source::{Resolved, Source};
+use std::sync::Arc;
+
+use url::Url;
+
+use super::source::question::{Outcome, SourceError};
+use super::source::{Resolved, Source, file_name};
 use crate::origin::Credential;
 
 /// The parameters with which S3, Google Cloud Storage, CloudFront, Azure, OSS, OBS and COS sign a URL, and containerd's `ns`.
@@ -13,8 +17,28 @@ const SIGNING: &str = "signature expires awsaccesskeyid googleaccessid key-pair-
     x-oss-date x-oss-expires x-oss-signature x-oss-security-token x-oss-additional-headers ns";
 const SIGNING_PREFIXES: [&str; 2] = ["x-amz-", "x-goog-"];
 
+/// Returns the URL of a file as its caller has spelled it. A signature for S3 is over the canonical path.
+pub(crate) fn url(source: &Source, locator: &str, credential: &Credential) -> Url {
+    let spelling = credential.spelling.as_deref().filter(|_| !source.client.signs(credential));
+    source.url(spelling.unwrap_or(locator), credential.query.as_deref())
+}
+
+/// Returns the document of a file. During an outage, that of the canonical path stands in for another spelling.
+pub(crate) async fn describe(
+    source: &Arc<Source>,
+    locator: &str,
+    credential: &Credential,
+    revalidates: bool,
+) -> Outcome {
+    let canonical = async {
+        credential.spelling.as_deref().filter(|spelling| *spelling != locator)?;
+        source.copy(&file_name(locator), &Credential { spelling: None, ..credential.clone() }).await
+    };
+    source.document_or(source.about_file(locator, credential).revalidated(revalidates), canonical).await
+}
+
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
-    let url = source.url(locator, credential.query.as_deref());
+    let url = url(source, locator, credential);
     let mut document = source.client.probe(&url, credential).await?;
     source.name_by_etag(
         &mut document,

@@ -1,6 +1,14 @@
 //! Finds the files of a Hugging Face hub: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and else git's id.
 
+pub(crate) mod branches;
+pub(crate) mod gate;
+pub(crate) mod limits;
+pub(crate) mod listed;
 pub(crate) mod route;
+pub(crate) mod shortcut;
+pub(crate) mod tree;
+
+use std::time::Instant;
 
 use http::header::ETAG;
 use http::{Method, StatusCode};
@@ -15,20 +23,50 @@ use super::source::question::{SourceError, successful};
 use super::source::{Resolved, Source};
 use crate::cache::document::Document;
 use crate::origin::Credential;
+use branches::Branch;
 use route::{Place, Route, is_commit};
 
 pub(crate) const COMMIT: &str = "x-repo-commit";
 pub(crate) const ERROR_CODE: &str = "x-error-code";
 pub(crate) const NO_ENTRY: &str = "EntryNotFound";
+pub(crate) const NO_REVISION: &str = "RevisionNotFound";
+pub(crate) const GATED: &str = "GatedRepo";
 /// The query of a whole tree.
 pub(crate) const WHOLE: &str = "recursive=true&expand=false";
+
+/// What a node keeps in memory about a hub.
+#[derive(Default)]
+pub(super) struct Memory {
+    branches: branches::Statements,
+    pages: listed::Pages,
+    cdns: shortcut::Cdns,
+}
 
 pub(crate) fn name(path: &str, query: Option<&str>) -> String {
     format!("{path}?{}", query.unwrap_or_default())
 }
 
-pub(crate) fn whole_tree_name(root: Place<'_>) -> String {
-    name(&root.api("tree"), Some(WHOLE))
+/// Returns the commit that an answer is about.
+pub(crate) fn commit_of(document: &Document) -> Option<&str> {
+    document.header(COMMIT).filter(|commit| is_commit(commit))
+}
+
+/// Records what any answer about `place` says of its branch, and of the caller's rights.
+pub(crate) async fn learn(
+    source: &Source,
+    place: Place<'_>,
+    credential: &Credential,
+    answer: &Document,
+    asked: Instant,
+) {
+    if answer.is_failure() {
+        return;
+    }
+    let commit = commit_of(answer);
+    if commit.is_some() || answer.header(ERROR_CODE) == Some(NO_REVISION) {
+        Branch::of(source, place).note(commit, credential, asked).await;
+    }
+    Box::pin(gate::note(source, place, credential, answer)).await;
 }
 
 /// Notes that an answer is about a commit, and that a missing entry is an answer like any other.
@@ -39,7 +77,7 @@ pub(crate) fn classify(document: &mut Document, is_commit: bool) {
 
 /// Returns the locator of a file in the commit that the hub has named.
 pub(crate) fn permanent(place: Place<'_>, document: &Document) -> Option<String> {
-    document.header(COMMIT).filter(|commit| is_commit(commit)).map(|revision| Place { revision, ..place }.locator())
+    commit_of(document).map(|revision| Place { revision, ..place }.locator())
 }
 
 pub(crate) fn object_of(etag: &str) -> Option<Object> {
@@ -49,24 +87,11 @@ pub(crate) fn object_of(etag: &str) -> Option<Object> {
     sha256.or_else(|| hash[..].try_into().map(Object::git).ok())
 }
 
-/// Returns the hash and size of a file if this node has its commit's tree from the hub.
-async fn listed(source: &Source, place: Place<'_>, credential: &Credential) -> Option<(String, u64)> {
-    let name = is_commit(place.revision).then(|| whole_tree_name(place.root_at(place.revision)))?;
-    for credential in [credential, &Credential::default()] {
-        if let Some(tree) = source.stored(&name, credential).await
-            && let Some([hash, size]) = tree.row(place.path).as_deref()
-            && object_of(hash).is_some()
-        {
-            return Some(((*hash).to_owned(), size.parse().ok()?));
-        }
-    }
-    None
-}
-
 /// Asks with HEAD: the signature in the redirect of a GET would hold for its range only.
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
     let Route::File(place) = Route::of(locator) else { return Err(SourceError::Route) };
-    let listed = listed(source, place, credential).await;
+    let listed = listed::find(source, place, credential).await.map(|entry| (entry.hash, entry.size));
+    let asked = Instant::now();
     let mut commit = None;
     let mut etag = None;
     let mut size = None;
@@ -100,7 +125,8 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         }
     }
     let commit = document.header(COMMIT).map(str::to_owned).or(commit);
-    if target.is_some() {
+    if let Some(target) = &target {
+        source.hub.cdns.note(target);
         document = Document::default();
         document.head.status = StatusCode::OK.as_u16();
     }
@@ -121,5 +147,6 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         document.head.size = Some(size.ok_or_else(|| source.client.invalid("states no size for the file"))?);
     }
     classify(&mut document, is_commit(place.revision));
+    learn(source, place, credential, &document, asked).await;
     Ok(Resolved { permanent: permanent(place, &document).filter(|_| !document.head.is_refusal), document, url })
 }

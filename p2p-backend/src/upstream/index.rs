@@ -4,7 +4,9 @@ mod html;
 pub(crate) mod name;
 pub(crate) mod page;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, WARNING};
 use http::{Method, StatusCode};
@@ -15,7 +17,7 @@ use url::Url;
 
 use super::consent::{MAX_MESSAGE, is_message_type};
 use super::source::client::{Outgoing, describe};
-use super::source::question::{Question, SourceError, successful};
+use super::source::question::{Outcome, Question, SourceError, successful};
 use super::source::{Resolved, Source, path};
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
@@ -24,20 +26,63 @@ use page::Format;
 
 /// The header of a page's document with the index's own ETag.
 const ORIGIN_ETAG: &str = "origin-etag";
+/// The header of a page's document with the time of its request, in nanoseconds since 1970.
+const ASKED: &str = "asked";
+
+fn page_name(project: &str, format: Format) -> String {
+    format!("page {project} {format:?}")
+}
+
+/// Returns the last page of a project that the index has sent a caller, in either format.
+async fn newest_page(source: &Source, project: &str, credential: &Credential) -> Option<Document> {
+    let json = source.stored(&page_name(project, Format::Json), credential).await;
+    let html = source.stored(&page_name(project, Format::Html), credential).await;
+    html.into_iter().chain(json).max_by_key(asked)
+}
+
+fn asked(page: &Document) -> u128 {
+    page.header(ASKED).and_then(|time| time.parse().ok()).unwrap_or(u128::from(page.head.fetched) * 1_000_000_000)
+}
+
+/// Returns the names and hashes of a page's files. Their links may be signed anew each time.
+fn files_of(page: &Document) -> BTreeSet<(&[u8], &[u8])> {
+    let rows = page.table.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b'\t'));
+    rows.filter_map(|mut fields| fields.next().zip(fields.nth(1))).collect()
+}
+
+/// Returns the question about a page, for which a copy does not do if a later one in the other format has replaced or removed a file.
+pub(crate) async fn about_page(
+    source: &Arc<Source>,
+    project: &str,
+    format: Format,
+    credential: &Credential,
+) -> Question {
+    let other = if format == Format::Json { Format::Html } else { Format::Json };
+    let other = source.stored(&page_name(project, other), credential).await.filter(|other| !other.head.is_refusal);
+    let is_current = move |copy: &Document| {
+        other.as_ref().is_none_or(|other| asked(other) <= asked(copy) || files_of(copy).is_subset(&files_of(other)))
+    };
+    request_page(source, project, format, credential).accepting(is_current)
+}
 
 /// The empty project is the list of all projects.
-pub(crate) fn about_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
+fn request_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
     let own = source.clone();
     let project = project.to_owned();
     let theirs = credential.clone();
-    Question::new(format!("page {project} {format:?}"), credential, move |before| async move {
+    Question::new(page_name(&project, format), credential, move |before| async move {
         let url = own.url(format!("{project}/").trim_start_matches('/'), None);
         let request = Outgoing::new(Method::GET, url).with(ACCEPT, Some(format.accept()));
         let request = request.with(IF_NONE_MATCH, before.as_ref().and_then(|before| before.header_value(ORIGIN_ETAG)));
+        let now = UNIX_EPOCH.elapsed().ok().map(|time| time.as_nanos().to_string());
         let received = own.client.receive(request, &theirs).await?;
         let mut document = received.document;
+        document.set_header(ASKED, now.clone());
         match (document.status(), before) {
-            (StatusCode::NOT_MODIFIED, Some(before)) => return Ok(before),
+            (StatusCode::NOT_MODIFIED, Some(mut before)) => {
+                before.set_header(ASKED, now);
+                return Ok(before);
+            }
             (StatusCode::OK, _) => {}
             _ if document.head.is_refusal => return Ok(document),
             (status, _) => {
@@ -56,29 +101,62 @@ pub(crate) fn about_page(source: &Arc<Source>, project: &str, format: Format, cr
     })
 }
 
+/// Returns the projects whose pages may link to a file.
+fn projects_of(locator: &str) -> Vec<String> {
+    let (named, address) = name::split_locator(locator);
+    named.map_or_else(|| name::projects_of(&path::decode(address)), |project| vec![project])
+}
+
+/// Returns the address and the hash of a file, which may be empty.
+fn link_in(page: &Document, locator: &str) -> Option<(Url, String)> {
+    let (_, address) = name::split_locator(locator);
+    let of_metadata = || Some((page.row(address.strip_suffix(".metadata")?)?, 2, ".metadata"));
+    let (row, column, suffix) = page.row(address).map(|row| (row, 1, "")).or_else(of_metadata)?;
+    let mut url = Url::parse(row.first()?).ok()?;
+    url.set_path(&format!("{}{suffix}", url.path()));
+    Some((url, (*row.get(column)?).to_owned()))
+}
+
+/// Returns the document of a file. A copy does only while it agrees with the last page that this node has got for the caller.
+pub(crate) async fn describe_file(
+    source: &Arc<Source>,
+    locator: &str,
+    credential: &Credential,
+    revalidates: bool,
+) -> Outcome {
+    let question = source.about_file(locator, credential);
+    let mut unlisted_since = None;
+    for project in projects_of(locator) {
+        let Some(page) = newest_page(source, &project, credential).await else { continue };
+        let Some((_, hash)) = link_in(&page, locator) else {
+            unlisted_since = unlisted_since.max(Some(page.head.fetched));
+            continue;
+        };
+        let stated = hash.parse().ok().map(Object);
+        let before = source.stored(&question.name, credential).await;
+        // That concerns a refusal, and a file without a hash.
+        let is_older = before.is_some_and(|before| before.head.fetched <= page.head.fetched);
+        let agrees = move |copy: &Document| !copy.head.is_immutable || stated.is_none() || copy.object() == stated;
+        return source.document(question.revalidated(revalidates || is_older).accepting(agrees)).await;
+    }
+    let is_newer = move |copy: &Document| copy.head.is_refusal || Some(copy.head.fetched) > unlisted_since;
+    source.document(question.revalidated(revalidates).accepting(is_newer)).await
+}
+
 /// Returns the address and the hash that a project's page gives for a file, or else the refusal.
 async fn find(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
 ) -> Result<Result<(Url, String), Document>, SourceError> {
-    let (named, address) = name::split_locator(locator);
-    let of_metadata = address.strip_suffix(".metadata");
-    let in_page = |page: &Document| {
-        let (row, column, suffix) =
-            page.row(address).map(|row| (row, 1, "")).or_else(|| Some((page.row(of_metadata?)?, 2, ".metadata")))?;
-        let mut url = Url::parse(row.first()?).ok()?;
-        url.set_path(&format!("{}{suffix}", url.path()));
-        Some((url, (*row.get(column)?).to_owned()))
-    };
-    for project in named.map_or_else(|| name::projects_of(&path::decode(address)), |project| vec![project]) {
+    for project in projects_of(locator) {
         // The link may be from a newer page, which another node has.
         for revalidates in [false, true] {
             // With a peer's page this node could be made to attest another file.
             let question =
-                about_page(source, &project, Format::Json, credential).revalidated(revalidates).without_peers();
+                about_page(source, &project, Format::Json, credential).await.revalidated(revalidates).without_peers();
             let page = source.document(question).await?;
-            match in_page(&page) {
+            match link_in(&page, locator) {
                 Some(found) => return Ok(Ok(found)),
                 None if page.status() == StatusCode::NOT_FOUND => break,
                 None if page.head.is_refusal => return Ok(Err(page)),

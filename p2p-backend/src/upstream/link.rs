@@ -91,7 +91,7 @@ impl Link {
             *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
         }
         let problem = match error {
-            UpstreamError::Busy { .. } => Some("is rate-limited by"),
+            UpstreamError::Busy { .. } | UpstreamError::Limited { .. } => Some("is rate-limited by"),
             UpstreamError::Broken { .. } => Some("gets server errors from"),
             UpstreamError::Unreachable { .. } | UpstreamError::Silent { .. } => Some("cannot reach"),
             _ => None,

@@ -1,4 +1,4 @@
-//! One source: a hub, an index or a file server. It finds documents, and reads files for callers and peers.
+//! One source: a hub, an index or a file server. It finds documents; [`reading`] reads its files.
 //!
 //! A document is a fresh copy, else the source's answer, else during an outage an older copy or a peer's. Each node asks the source itself,
 //! so that no peer chooses what a name means. A private document belongs to one caller on one node.
@@ -6,68 +6,64 @@
 pub(crate) mod client;
 pub(crate) mod path;
 pub(crate) mod question;
+pub(super) mod reading;
 mod s3;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE, WARNING};
-use http::{HeaderValue, Method, StatusCode};
+use http::HeaderValue;
+use http::header::{CONTENT_TYPE, ETAG, WARNING};
 use nydus_control::listener::Share;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::is_page_type;
 use nydus_scheduler::port::{Caller, Upstream};
-use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, AuthKeys, Object};
 use url::Url;
 
 use super::link::Link;
 use super::links::Links;
-use super::{Call, Remote, files, hub, index};
+use super::{files, hub, index};
 use crate::cache::document::{Document, LOCATOR, seconds_since_1970};
 use crate::counters::{DocumentLabels, Metrics, NameLabel};
 use crate::documents::Documents;
 use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
+use crate::peers::Peers;
 use crate::scope::Scopes;
 use crate::settings::source::{Kind, SourceConfig};
 use crate::settings::{AuthTtl, PrepareError, Settings, TimeLimits};
 use crate::tasks::{Tasks, abandoned};
-use client::{Outgoing, SourceClient};
-use question::{Outcome, Question, SourceError};
+use client::SourceClient;
+use question::{Accepts, Outcome, Question, SourceError};
+use reading::{Target, Targets};
 
 /// How long a document that may change is fresh.
-const FRESH: Duration = Duration::from_secs(30);
+pub(super) const FRESH: Duration = Duration::from_secs(30);
 /// For this long after a source was too slow, copies are used at once while it is asked in the background.
 const SILENCE: Duration = Duration::from_secs(15);
 /// Requests to such a source that may hang at once, for documents of which there is a copy.
 const MAX_PROBES: usize = 32;
 /// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers that have left.
 const OUTLIVING: Share = Share { one_in: 32, most: 256 };
-/// Beyond this many targets all are dropped, which costs a request for each file that is being read.
-const MAX_TARGETS: usize = 16_384;
-/// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
-const REPLICA_TRIES: u32 = 10;
 
 pub(crate) struct Source {
     pub(crate) kind: Kind,
     pub(crate) client: SourceClient,
     pub(crate) timeouts: TimeLimits,
     link: Arc<Link>,
-    shared: Facilities,
+    pub(super) shared: Facilities,
     rights: AuthTtl,
     offline: Duration,
     abandon_after: Duration,
     flights: Flights,
-    /// By the key of the file's document. They may be signed, and so stay in memory.
-    targets: Mutex<HashMap<Digest, Target>>,
+    targets: Targets,
+    pub(super) hub: hub::Memory,
 }
 
 type Flight = Shared<BoxFuture<'static, Outcome>>;
@@ -79,20 +75,17 @@ struct Flights {
     silent_until: Mutex<Option<Instant>>,
 }
 
-/// A range of a file of a source.
-#[derive(Debug)]
-struct FileRead {
-    object: Object,
-    /// A peer may have named it, so it may be malformed, or that of another object.
-    locator: String,
-    credential: Credential,
-    range: Range<u64>,
+impl Flights {
+    fn is_silent(&self) -> bool {
+        lock(&self.silent_until).is_some_and(|until| Instant::now() < until)
+    }
 }
 
 /// What all sources of a node use.
 #[derive(Clone)]
 pub(crate) struct Facilities {
     pub(crate) documents: Arc<Documents>,
+    pub(crate) peers: Arc<Peers>,
     pub(crate) scopes: Arc<Scopes>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tasks: Tasks,
@@ -107,14 +100,6 @@ pub(crate) struct Resolved {
     pub(crate) url: Url,
     /// Another locator of the file, whose content never changes.
     pub(crate) permanent: Option<String>,
-}
-
-#[derive(Clone)]
-struct Target {
-    object: Object,
-    url: Url,
-    /// Each response must have it, if the object has no check.
-    etag: Option<HeaderValue>,
 }
 
 impl fmt::Debug for Source {
@@ -149,11 +134,12 @@ impl Source {
             offline: entry.offline,
             abandon_after: settings.abandon_after,
             flights: Flights::default(),
-            targets: Mutex::default(),
+            targets: Targets::default(),
+            hub: hub::Memory::default(),
         }))
     }
 
-    /// Returns the URL of a canonical path.
+    /// Returns the URL of a path that has passed [`path::canonical`].
     pub(crate) fn url(&self, path: &str, query: Option<&str>) -> Url {
         let mut url = path::below(&self.client.url, path);
         url.set_query(query);
@@ -175,7 +161,7 @@ impl Source {
         // The hash of a package is from the index, and its host may have shown a login page.
         let is_page = self.kind == Kind::PyPi && document.header(CONTENT_TYPE.as_str()).is_some_and(is_page_type);
         let origin = Origin::Source { name: &self.client.name, locator }.to_string();
-        let stated = document.object().filter(|_| !is_page && origin.len() <= MAX_ORIGIN)?;
+        let stated = document.object().filter(|_| !is_page)?;
         Some(self.shared.scopes.access(&origin, stated))
     }
 
@@ -214,89 +200,21 @@ impl Source {
             let access = own.access(permanent.as_ref().unwrap_or(&asked), &document);
             let target = access.map(|Access { object, .. }| Target { object, url, etag: etag(object) });
             for locator in permanent.iter().chain([&asked]) {
-                own.set_target(own.key(&file_name(locator), &theirs), target.clone());
+                own.targets.set(own.key(&file_name(locator), &theirs), target.clone());
             }
             if let Some(locator) = permanent {
-                let key = own.key(&file_name(&locator), &theirs);
-                let mut copy = document.clone();
-                copy.head.is_immutable = true;
-                own.keep(key, &theirs, copy, own.shared.documents.get(key).await.as_ref()).await;
+                own.keep_lasting(&file_name(&locator), &theirs, document.clone()).await;
             }
             Ok(document)
         })
     }
 
-    fn set_target(&self, key: Digest, target: Option<Target>) {
-        let mut targets = lock(&self.targets);
-        targets.remove(&key);
-        if targets.len() >= MAX_TARGETS {
-            targets.clear();
-        }
-        targets.extend(target.map(|target| (key, target)));
-    }
-
-    fn target(&self, key: &Digest, object: Object) -> Option<Target> {
-        lock(&self.targets).get(key).filter(|target| target.object == object).cloned()
-    }
-
-    fn refused(&self, status: StatusCode) -> UpstreamError {
-        UpstreamError::Refused { by: self.client.label(), status, challenges: Vec::new(), body: Bytes::new() }
-    }
-
-    /// Asks the source where the object is. A file that has another object by now counts as missing.
-    async fn locate(self: &Arc<Self>, key: Digest, read: &FileRead) -> Result<Target, UpstreamError> {
-        let before = self.shared.documents.get(key).await;
-        let answer = match before {
-            // Peers ask for each group of a private file.
-            Some(refusal) if refusal.head.is_refusal && self.is_fresh(&refusal) => Ok(refusal),
-            before => self.flight(key, self.about_file(&read.locator, &read.credential), before).await,
-        };
-        let by = self.client.label();
-        match answer {
-            Ok(document) if document.head.is_refusal => Err(self.refused(document.status())),
-            Ok(_) => self.target(&key, read.object).ok_or_else(|| self.refused(StatusCode::NOT_FOUND)),
-            Err(SourceError::Answer(document)) => Err(match document.status() {
-                StatusCode::TOO_MANY_REQUESTS => {
-                    let seconds = document.header("retry-after").and_then(|seconds| seconds.parse::<u16>().ok());
-                    let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
-                    UpstreamError::Busy { by, retry_after, body: document.body }
-                }
-                status => UpstreamError::Broken { by, status, body: document.body },
-            }),
-            Err(SourceError::Upstream(error)) => Err(UpstreamError::clone(&error)),
-            Err(_) => Err(self.refused(StatusCode::NOT_FOUND)),
-        }
-    }
-
-    async fn read_at(&self, target: Target, read: &FileRead) -> Result<reqwest::Response, UpstreamError> {
-        let range = format!("bytes={}-{}", read.range.start, read.range.end.saturating_sub(1)).parse().ok();
-        let request = Outgoing::new(Method::GET, target.url).with(RANGE, range).with(IF_MATCH, target.etag.clone());
-        let mut tries = 1..REPLICA_TRIES;
-        let mut response = loop {
-            let response = self.client.send(request.clone(), &read.credential).await?;
-            // A server may ignore If-Match.
-            let is_other = target.etag.as_ref().is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
-            if !(response.status() == StatusCode::PRECONDITION_FAILED || (response.status().is_success() && is_other)) {
-                break response;
-            }
-            tries.next().ok_or_else(|| self.refused(StatusCode::NOT_FOUND))?;
-        };
-        let status = response.status();
-        if !status.is_success() {
-            return Err(UpstreamError::of(
-                &self.client.label(),
-                self.client.client.refusal(&Method::GET, response).await,
-            ));
-        }
-        // Unlike a blob, a file may be a web page, or stored with an encoding. Its hash or ETag vouches for it.
-        response.headers_mut().remove(CONTENT_TYPE);
-        response.headers_mut().remove(CONTENT_ENCODING);
-        Ok(response)
-    }
-
     /// The key of a public document is the same on all nodes.
     pub(crate) fn key(&self, name: &str, credential: &Credential) -> Digest {
-        let text = format!("{}\n{}\n{name}", self.client.name, self.client.url);
+        let mut text = format!("{}\n{}\n{name}", self.client.name, self.client.url);
+        // A server may tell two spellings apart, as S3 does `+` and `%2B`.
+        let spelling = credential.spelling.as_deref().filter(|it| path::canonical(it).as_deref() != Some(it));
+        text.extend(spelling.into_iter().flat_map(|spelling| ["\n", spelling]));
         Digest(blake3::keyed_hash(&self.caller(credential).unwrap_or_default(), text.as_bytes()).into())
     }
 
@@ -325,7 +243,30 @@ impl Source {
         self.document_or(question, async { None }).await
     }
 
-    /// The same, with a last resort for an outage.
+    /// Returns a fresh copy or a prompt answer, and never an earlier one.
+    pub(crate) async fn current(self: &Arc<Self>, question: Question) -> Option<Document> {
+        let key = self.key(&question.name, &question.credential);
+        let own = self.shared.documents.get(key).await;
+        match self.reuse(&question, own.as_ref()) {
+            None if !self.flights.is_silent() => self.promptly(self.flight(key, question, own)).await,
+            fresh => fresh,
+        }
+    }
+
+    /// Returns this node's copy if the source need not be asked.
+    pub(crate) fn reuse(&self, question: &Question, own: Option<&Document>) -> Option<Document> {
+        let own = own.filter(|own| self.is_fresh(own) && question.accepts(own))?;
+        let is_lasting = own.head.is_immutable && !own.head.is_refusal;
+        (is_lasting || !question.revalidates).then(|| own.clone()).inspect(|_| self.count("cache"))
+    }
+
+    /// None if the source fails, or takes longer than a caller waits.
+    async fn promptly(&self, flight: Flight) -> Option<Document> {
+        let outcome = tokio::time::timeout(self.timeouts.headers, flight).await;
+        outcome.inspect_err(|_| *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE)).ok()?.ok()
+    }
+
+    /// Like [`Self::document`], with a last resort for an outage.
     pub(crate) async fn document_or(
         self: &Arc<Self>,
         question: Question,
@@ -333,26 +274,23 @@ impl Source {
     ) -> Outcome {
         let key = self.key(&question.name, &question.credential);
         let own = self.shared.documents.get(key).await;
-        let is_lasting = |own: &Document| own.head.is_immutable && !own.head.is_refusal;
-        if let Some(own) = own.as_ref().filter(|own| self.is_fresh(own) && (is_lasting(own) || !question.revalidates)) {
-            self.count("cache");
-            return Ok(own.clone());
+        if let Some(fresh) = self.reuse(&question, own.as_ref()) {
+            return Ok(fresh);
         }
         let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
-        let is_silent = lock(&self.flights.silent_until).is_some_and(|until| Instant::now() < until);
+        let accepts = question.accepts.clone();
+        let is_silent = self.flights.is_silent();
         let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
         let before = own.clone();
         let mut question = Some(question);
         let flight = question.take_if(|_| asks_at_once).map(|question| self.flight(key, question, before.clone()));
-        if let Some(flight) = flight.clone().filter(|_| !is_silent) {
-            match tokio::time::timeout(self.timeouts.headers, flight).await {
-                Ok(Ok(document)) => return Ok(document),
-                Ok(Err(_)) => {}
-                Err(_) => *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE),
-            }
+        if let Some(flight) = flight.clone().filter(|_| !is_silent)
+            && let Some(document) = self.promptly(flight).await
+        {
+            return Ok(document);
         }
         let is_refused = own.as_ref().is_some_and(|own| own.head.is_refusal);
-        let copy = match self.copy_among(key, own, takes_peers).await {
+        let copy = match self.copy_among(key, own, takes_peers, Some(&accepts)).await {
             None if !is_refused => derived.await,
             copy => copy,
         };
@@ -366,26 +304,28 @@ impl Source {
         flight.expect("the question was either asked or kept").await
     }
 
-    /// The same as [`Self::own_copy`], by the name of the document.
+    /// Returns what the source has last answered this node, however old.
     pub(crate) async fn stored(&self, name: &str, credential: &Credential) -> Option<Document> {
         self.shared.documents.get(self.key(name, credential)).await
-    }
-
-    /// Returns what the source has last answered this node, however old.
-    pub(crate) async fn own_copy(&self, question: &Question) -> Option<Document> {
-        self.stored(&question.name, &question.credential).await
     }
 
     /// Returns the copy that serves during an outage, without asking the source.
     pub(crate) async fn copy(self: &Arc<Self>, name: &str, credential: &Credential) -> Option<Document> {
         let key = self.key(name, credential);
-        self.copy_among(key, self.shared.documents.get(key).await, self.caller(credential).is_none()).await
+        self.copy_among(key, self.shared.documents.get(key).await, self.caller(credential).is_none(), None).await
     }
 
-    async fn copy_among(&self, key: Digest, own: Option<Document>, takes_peers: bool) -> Option<Document> {
-        let (copy, from) = match own {
+    async fn copy_among(
+        &self,
+        key: Digest,
+        own: Option<Document>,
+        takes_peers: bool,
+        accepts: Option<&Accepts>,
+    ) -> Option<Document> {
+        let is_accepted = |copy: &Document| copy.head.is_refusal || accepts.is_none_or(|accepts| accepts(copy));
+        let (copy, from) = match own.filter(is_accepted) {
             Some(own) if own.head.is_refusal || self.serves_outage(&own) || !takes_peers => (own, "stale"),
-            _ if takes_peers => (self.shared.documents.of_peers(key).await?, "peer"),
+            _ if takes_peers => (self.shared.documents.of_peers(key).await.filter(is_accepted)?, "peer"),
             _ => return None,
         };
         self.serves_outage(&copy).then(|| self.count(from)).map(|()| copy)
@@ -432,8 +372,14 @@ impl Source {
         }
     }
 
+    /// Stores what an answer says about a commit.
+    pub(crate) async fn keep_lasting(&self, name: &str, credential: &Credential, mut document: Document) {
+        document.head.is_immutable = true;
+        self.keep(self.key(name, credential), credential, document, self.stored(name, credential).await.as_ref()).await;
+    }
+
     /// Stores the source's answer.
-    pub(crate) async fn keep(
+    async fn keep(
         &self,
         key: Digest,
         credential: &Credential,
@@ -472,33 +418,5 @@ impl Source {
         self.shared
             .tasks
             .spawn(async move { drop(tokio::time::timeout(own.timeouts.headers, own.document(question)).await) });
-    }
-}
-
-impl Remote for Arc<Source> {
-    /// A file of a source is admitted by its document.
-    fn authorizes_by_reads(&self) -> bool {
-        false
-    }
-
-    /// Reads only after the source has confirmed that the object is at the locator.
-    fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
-        async move {
-            let Some((digest, range)) = call.blob.zip(call.range.clone()) else {
-                return Err(self.link.invalid("is read only in ranges"));
-            };
-            let credential = call.credential.cloned().unwrap_or_default();
-            let read = FileRead { object: Object(digest), locator: call.path.to_owned(), credential, range };
-            let key = self.key(&file_name(&read.locator), &read.credential);
-            if let Some(target) = self.target(&key, read.object) {
-                match self.read_at(target, &read).await {
-                    // Its signature may have expired.
-                    Err(error) if error.is_refusal() => {}
-                    outcome => return outcome,
-                }
-            }
-            self.read_at(self.locate(key, &read).await?, &read).await
-        }
-        .boxed()
     }
 }

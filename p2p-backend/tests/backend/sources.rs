@@ -1,6 +1,7 @@
 //! Models, packages and files through `nydus-p2p` with default settings, from mocks, read by real clients and by raw requests.
 
 mod access;
+mod branches;
 mod buckets;
 mod cluster;
 mod files;
@@ -8,7 +9,9 @@ mod hub;
 mod index;
 mod limits;
 mod proxy_rules;
+mod rate_limits;
 mod real;
+mod resumes;
 
 use std::net::Ipv4Addr;
 
@@ -24,6 +27,10 @@ use crate::node::Node;
 
 const MIB: u64 = 1 << 20;
 const NO_CACHE: &str = "Cache-Control: no-cache";
+
+fn bearer() -> String {
+    format!("Authorization: Bearer {}", nydus_test_support::sources::hub::TOKEN)
+}
 
 /// All mocks.
 struct Origins {

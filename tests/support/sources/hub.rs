@@ -2,7 +2,7 @@
 //!
 //! | in a repository's name | habit |
 //! | --- | --- |
-//! | `gated` | files need [`TOKEN`]; the tree is listed to anyone, with masked hashes |
+//! | `gated` | files but `README.md` and `LICENSE` need [`TOKEN`]; the tree is listed to anyone, with masked hashes |
 //! | `private` | does not exist without [`TOKEN`] |
 //! | `paged` | a page of the tree has two entries |
 //! | `endless` | each page of the tree has a thousand new entries, and a next page |
@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use ring::digest::SHA1_FOR_LEGACY_USE_ONLY as SHA1;
 use serde_json::{Value, json};
 
 use super::content::Content;
+use super::rate_limit::RateLimit;
 use super::server::{Request, Response, Server, encode};
 
 /// The token that opens gated and private repositories.
@@ -38,8 +39,12 @@ struct Commit {
 
 #[derive(Debug, Default)]
 struct Store {
-    /// By `models/NAME` or `datasets/NAME`. The last commit is `main` and `refs/pr/1`.
+    /// By `KIND/ORG/NAME`.
     repositories: HashMap<String, Vec<Commit>>,
+    /// Their commits by branch. `refs/pr/1` is `main`.
+    branches: HashMap<String, BTreeMap<String, String>>,
+    /// The commits that answers have stated for a branch.
+    stated: Mutex<Vec<String>>,
     by_xet_hash: HashMap<String, Content>,
 }
 
@@ -51,6 +56,7 @@ pub struct Hub {
     /// Serves LFS files.
     pub cdn: Server,
     store: Arc<RwLock<Store>>,
+    limit: Arc<Mutex<RateLimit>>,
 }
 
 impl Hub {
@@ -60,8 +66,13 @@ impl Hub {
         let (for_cdn, for_server) = (store.clone(), store.clone());
         let cdn = Server::start(ip, move |request| download(request, &for_cdn.read().unwrap()))?;
         let cdn_url = cdn.url();
-        let server = Server::start(ip, move |request| answer(request, &for_server.read().unwrap(), &cdn_url))?;
-        Ok(Self { server, cdn, store })
+        let limit = Arc::<Mutex<RateLimit>>::default();
+        let counter = limit.clone();
+        let server = Server::start(ip, move |request| {
+            let refusal = counter.lock().unwrap().refusal(request);
+            refusal.unwrap_or_else(|| answer(request, &for_server.read().unwrap(), &cdn_url))
+        })?;
+        Ok(Self { server, cdn, store, limit })
     }
 
     /// Moves `main` of `ORG/NAME` or `datasets/ORG/NAME` to a commit with these files; returns its id.
@@ -78,15 +89,38 @@ impl Hub {
         let id = git_id(&Content::of(files.values().fold(repository.to_owned(), |all, file| all + &file.git_id)));
         let mut store = self.store.write().unwrap();
         store.by_xet_hash.extend(files.values().filter_map(|file| Some((xet_hash(file)?, file.content.clone()))));
-        let key = if repository.starts_with("datasets/") { repository.into() } else { format!("models/{repository}") };
-        store.repositories.entry(key).or_default().push(Commit { id: id.clone(), files });
+        store.repositories.entry(key_of(repository)).or_default().push(Commit { id: id.clone(), files });
+        drop(store);
+        self.set_branch(repository, "main", Some(&id));
         id
+    }
+
+    /// Makes, resets or deletes a branch.
+    pub fn set_branch(&self, repository: &str, branch: &str, commit: Option<&str>) {
+        let mut store = self.store.write().unwrap();
+        let branches = store.branches.entry(key_of(repository)).or_default();
+        branches.remove(branch);
+        branches.extend(commit.map(|commit| (branch.to_owned(), commit.to_owned())));
+    }
+
+    /// Returns the commits that answers have stated for a branch, and forgets them.
+    pub fn take_stated(&self) -> Vec<String> {
+        std::mem::take(&mut self.store.read().unwrap().stated.lock().unwrap())
+    }
+
+    /// Locks its counters and its quota.
+    pub fn limit(&self) -> MutexGuard<'_, RateLimit> {
+        self.limit.lock().unwrap()
     }
 
     /// Returns the bytes of files that were sent.
     pub fn sent(&self) -> u64 {
         self.server.state().sent + self.cdn.state().sent
     }
+}
+
+fn key_of(repository: &str) -> String {
+    if repository.matches('/').count() == 2 { repository.into() } else { format!("models/{repository}") }
 }
 
 fn xet_hash(file: &File) -> Option<String> {
@@ -117,7 +151,9 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         ["api", "resolve-cache", kind, org, name, ref rest @ ..] => (kind, org, name, "resolve-cache", rest.join("/")),
         ["api", kind, org, name] => (kind, org, name, "revision", "main".into()),
         ["api", kind, org, name, verb, ref rest @ ..] => (kind, org, name, verb, rest.join("/")),
-        ["datasets", org, name, "resolve", ref rest @ ..] => ("datasets", org, name, "resolve", rest.join("/")),
+        [kind @ ("datasets" | "spaces" | "kernels"), org, name, "resolve", ref rest @ ..] => {
+            (kind, org, name, "resolve", rest.join("/"))
+        }
         [org, name, "resolve", ref rest @ ..] => ("models", org, name, "resolve", rest.join("/")),
         _ => return Response::new(404),
     };
@@ -128,10 +164,15 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         return error(if refusal == 401 { 401 } else { 404 }, "RepoNotFound");
     };
     let (revision, path) = rest.split_once('/').unwrap_or((&rest, ""));
-    let Some(commit) = commits.iter().rev().find(|commit| ["main", "", &commit.id].contains(&revision)) else {
+    let branches = &store.branches[&repository];
+    let id = branches.get(if revision.is_empty() { "main" } else { revision }).map_or(revision, String::as_str);
+    let Some(commit) = commits.iter().rev().find(|commit| commit.id == id) else {
         return error(404, "RevisionNotFound");
     };
-    let is_closed = name.contains("gated") && !is_authorized;
+    let is_closed = name.contains("gated") && !is_authorized && !["README.md", "LICENSE"].contains(&path);
+    if id != revision && (["revision", "refs"].contains(&verb) || (verb == "resolve" && !is_closed)) {
+        store.stated.lock().unwrap().push(commit.id.clone());
+    }
     let json = |value: Value| Response::document(request, JSON, value);
     match verb {
         "revision" => {
@@ -140,9 +181,10 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
             let (id, private) = (format!("{org}/{name}"), name.contains("private"));
             json(json!({"id": id, "sha": commit.id, "private": private, "gated": gated, "siblings": siblings}))
         }
-        "refs" => json(
-            json!({"branches": [{"name": "main", "ref": "refs/heads/main", "targetCommit": commit.id}], "tags": []}),
-        ),
+        "refs" => {
+            let entry = |(name, id)| json!({"name": name, "ref": format!("refs/heads/{name}"), "targetCommit": id});
+            json(json!({"branches": Vec::from_iter(branches.iter().map(entry)), "tags": [], "converts": []}))
+        }
         "tree" => tree(request, name, commit, path, is_closed),
         _ if is_closed => error(refusal, "GatedRepo"),
         "paths-info" if request.method == "POST" => {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
 
 use super::content::Content;
 
@@ -140,6 +141,10 @@ pub enum Fault {
 pub struct State {
     /// The current fault.
     pub fault: Option<Fault>,
+    /// The time before each response.
+    pub delay: Duration,
+    /// A range that begins before this offset gets no response until that is lowered.
+    pub holds_below: u64,
     /// Whether to look up the process behind each new connection.
     pub finds_callers: bool,
     /// All requests.
@@ -217,6 +222,8 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
             headers,
         };
         state.lock().unwrap().requests.push(request.clone());
+        let delay = state.lock().unwrap().delay;
+        std::thread::sleep(delay);
         let fault = state.lock().unwrap().fault;
         let mut response = match fault {
             Some(Fault::Down) => return Ok(()),
@@ -226,6 +233,9 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
             Some(Fault::Status(status)) => Response::new(status),
             _ => handler(&request),
         };
+        while response.status == 206 && response.range.start < state.lock().unwrap().holds_below {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         if response.states_length {
             response.headers += &format!("Content-Length: {}\r\n", response.range.end - response.range.start);
         }

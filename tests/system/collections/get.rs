@@ -6,6 +6,7 @@ use std::process::Stdio;
 use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::sources::files::{KEY_ID, REGION, SECRET};
 use nydus_test_support::sources::hub::TOKEN;
+use nydus_test_support::sources::rate_limit::Quota;
 use serde_json::json;
 
 use super::*;
@@ -55,6 +56,8 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
         (&["hf://o/m@none"], "RevisionNotFound"),
         (&["hf://o/m?source=other"], "[[source]]"),
         (&["hf://m"], "hf://ORG/MODEL"),
+        (&["hf://o/typo"], "no such repository: check its spelling"),
+        (&["hf://o/m", "--include", "*.gguf"], "leave no file"),
         (&["hf://o/gated"], "give a credential"),
         (&["hf://o/up"], "without `.` and `..`"),
         (&["hf://o/line"], "control character"),
@@ -74,6 +77,12 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
     node.run(&["get", "hf://o/gated", "--credential-file", "token"])?;
     ensure_tree(&node.dir.join("gated"), &files)?;
     node.refuses(&["get", "hf://o/gated", "-o", "out/"], "401")?;
+    site.files.put("/public/file", &files[1].1);
+    for url in [format!("{}/o/gated/resolve/main/config.json", site.hub.server.url()), format!("{server}/public/file")]
+    {
+        run(node.command(&["get", &url])?.env("HF_TOKEN", TOKEN))?;
+    }
+    ensure!(!format!("{:?}", site.files.server.take_requests()).contains(TOKEN), "the token has left for another host");
     ensure!(
         run(Command::new("grep").args(["-r", TOKEN, "p2p", "p2p.log"]).current_dir(&node.dir)).is_err(),
         "the token was stored"
@@ -179,6 +188,13 @@ fn nested_index_is_followed_and_empty_one_refused() -> Result<()> {
         repository.document_as(&depth.to_string(), INDEX, &index);
         below = repository.document(INDEX, &index);
     }
+    let unnamed = repository.blob("application/vnd.ollama.image.model", b"GGUF");
+    let config = repository.blob("application/vnd.docker.container.image.v1+json", b"{}");
+    repository.document_as(
+        "odd",
+        "application/vnd.oci.image.manifest.v1+json",
+        &json!({"config": config, "layers": [unnamed]}),
+    );
     repository.document_as("null", INDEX, &json!({"manifests": null}));
 
     let mut site = Site::new("get-nested")?;
@@ -186,6 +202,50 @@ fn nested_index_is_followed_and_empty_one_refused() -> Result<()> {
     let url = |tag| format!("oci://{}/a:{tag}", registry.host);
     node.run(&["get", &url("8"), "-o", "out"])?;
     ensure!(std::fs::read(node.dir.join("out/file"))? == b"text");
+    node.refuses(&["get", &url("odd")], "\"application/vnd.ollama.image.model\" has no file name")?;
+    node.run(&["cache", "pin", &url("odd")])?;
     node.refuses(&["cache", "pin", &url("9")], "more than 8 nested")?;
     node.refuses(&["cache", "pin", &url("null")], "neither images nor layers")
+}
+
+#[test]
+fn commands_wait_for_a_rate_limit_and_say_so() -> Result<()> {
+    let mut site = Site::new("get-limit")?;
+    let [node, _peer] = site.cluster(["", ""])?;
+    for (seed, words) in (1..).zip([&["get"][..], &["cache", "pin"], &["image"], &["preheat"]]) {
+        let commit = site.hub.push("o/m", &model(seed, MIB));
+        // With this the listing succeeds, and the limit strikes at the other files.
+        let url = format!("hf://o/m@{commit}");
+        node.run(&["get", &format!("{url}/model.safetensors")])?;
+        site.hub.limit().reset(Some(Quota { anonymous: 0, account: 0, window: std::time::Duration::from_secs(1) }));
+        let log = node.dir.join("said");
+        let mut command =
+            node.command(words)?.arg(url).stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn()?;
+        let said = || std::fs::read_to_string(&log).expect("it was created");
+        node.until(|_| said().contains("waiting for 1 s: ")).with_context(|| format!("{words:?}: {}", said()))?;
+        site.hub.limit().reset(None);
+        ensure!(command.wait()?.success(), "{words:?}: {}", said());
+    }
+    ensure_tree(&node.dir.join("m"), &model(1, MIB))
+}
+
+#[test]
+fn long_names_that_begin_alike_are_got_at_once() -> Result<()> {
+    let mut site = Site::new("get-alike")?;
+    let files: Tree = (0..4)
+        .map(|at| (format!("{}{at}", "n".repeat(if at < 2 { 70 } else { 254 })), Content::noise(at, MIB)))
+        .collect();
+    site.hub.push("o/m", &files);
+    let [node] = site.cluster([""])?;
+    site.hub.cdn.state().holds_below = 1;
+    let start = |(name, _): &(String, Content)| {
+        Ok(node.command(&["get", &format!("hf://o/m/{name}"), "-o", "out/"])?.stdout(Stdio::null()).spawn()?)
+    };
+    let running = files.iter().map(start).collect::<Result<Vec<_>>>()?;
+    node.until(|node| node.entries("out").len() == files.len())?;
+    site.hub.cdn.state().holds_below = 0;
+    for mut get in running {
+        ensure!(get.wait()?.success());
+    }
+    ensure_tree(&node.dir.join("out"), &files)
 }

@@ -42,7 +42,7 @@ fn fill(site: &Site, member: &Member) -> Result<[String; 2]> {
     let commit = site.hub.push("org/private", &model(2, 10 * MIB));
     std::fs::write(member.dir.join("token"), TOKEN)?;
     member.run(&["preheat", &file])?;
-    member.refuses(&["preheat", "hf://org/private"], "credential")?;
+    member.refuses(&["preheat", "hf://org/private"], "only with its token")?;
     member.run(&["preheat", "hf://org/private", "--credential-file", "token"])?;
     Ok([file, format!("hf://org/private@{}", &commit[..7])])
 }

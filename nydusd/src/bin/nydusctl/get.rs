@@ -2,6 +2,7 @@
 //!
 //! The mirror holds back the end of a whole file unless it matches its hash. A file that came in several responses is hashed here.
 
+mod filter;
 mod staging;
 
 use std::cell::Cell;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_control::socket::collections::{File, Listing, Named, Status, check_paths, check_title};
+use nydus_control::socket::collections::{File, Listing, Named, Status, WithOmissions, check_paths, check_title};
 use nydus_host::space::Size;
 use nydus_rafs::{Digest, Sha256};
 use serde_json::json;
@@ -22,10 +23,14 @@ use serde_json::json;
 use crate::cache::terminal::{self, count, escape};
 use crate::mirror::{self, Login, Mirror, Place, Retries};
 use crate::progress::{Meter, percent, speed};
+use filter::Filter;
 use staging::Staging;
 
 /// Files that are downloaded at once.
 const CONCURRENCY: usize = 8;
+/// The same for files of up to [`SMALL`] bytes, which wait for the latency of their origin.
+const SMALL_CONCURRENCY: usize = 96;
+const SMALL: u64 = 1 << 20;
 /// Downloads of a file whose hash is wrong.
 const TRIES: u32 = 3;
 
@@ -39,6 +44,8 @@ pub(super) struct Options {
     #[arg(long, value_name = "sha256:HEX", value_parser = digest)]
     digest: Option<Digest>,
     #[command(flatten)]
+    filter: Filter,
+    #[command(flatten)]
     login: Login,
     #[command(flatten)]
     place: Place,
@@ -51,7 +58,7 @@ fn digest(text: &str) -> Result<Digest, &'static str> {
 
 struct Download<'a> {
     mirror: &'a Mirror,
-    /// That of the listing, with the signature of the user's.
+    /// That of the listing, or the user's if it may be signed.
     url: String,
     staging: &'a Staging,
     /// Bytes in the files, and those of them that this run has received.
@@ -59,9 +66,30 @@ struct Download<'a> {
     received: Cell<u64>,
 }
 
-pub(super) async fn run(Options { url, output, digest, login, place }: Options, raw: bool) -> anyhow::Result<()> {
-    let (mirror, begun) = (place.mirror()?.with(login.credential(&url)?), Instant::now());
-    let listing: Listing = mirror.call("/files/list", &Named { url: url.clone() }).await?;
+/// A filter takes the place of the key `weights`.
+async fn list(mirror: &Mirror, url: &str, filter: &Filter) -> anyhow::Result<Listing> {
+    let mut listed: WithOmissions<Listing> = mirror.call("/files/list", &Named { url: url.to_owned() }).await?;
+    if let Some(url) = listed.omissions.all_weights.take().filter(|_| filter.is_set()) {
+        listed = mirror.call("/files/list", &Named { url }).await?;
+    }
+    let mut listing = mirror::warn_of(listed);
+    let dropped = Vec::from_iter(listing.files.extract_if(.., |file| !filter.keeps(&file.path)));
+    if let Some(File { path, .. }) = dropped.first().filter(|_| listing.files.is_empty()) {
+        bail!(
+            "--include and --exclude leave no file of {}; a pattern must match a whole path, such as {path:?}",
+            listing.url
+        );
+    }
+    Ok(listing)
+}
+
+pub(super) async fn run(
+    Options { url, output, digest, filter, login, place }: Options,
+    raw: bool,
+) -> anyhow::Result<()> {
+    let mirror = place.mirror()?.with(login.credential(&url)?);
+    let begun = Instant::now();
+    let listing = list(&mirror, &url, &filter).await?;
     check_paths(listing.files.iter().map(|file| &*file.path))
         .and(check_paths([&*listing.name]))
         .map_err(anyhow::Error::msg)?;
@@ -83,19 +111,20 @@ pub(super) async fn run(Options { url, output, digest, login, place }: Options, 
         })?;
     }
     let staging = Staging::open(output, &listing)?;
-    let query = url.split_once('?').filter(|_| listing.url.starts_with("http")).map(|(_, query)| format!("?{query}"));
+
     let present = listing
         .files
         .iter()
         .filter_map(|file| Some(fs::metadata(staging.path(&file.path)).ok()?.len().min(file.size)))
         .sum::<u64>();
-    let url = listing.url.clone() + &query.unwrap_or_default();
+    let url = if listing.url.starts_with("http") { url } else { listing.url.clone() };
     let download = Download { mirror: &mirror, url, staging: &staging, present: present.into(), received: 0.into() };
     let (total, before) =
         (listing.files.iter().map(|file| file.size).sum(), download.status().await.unwrap_or_default());
-    let files = futures::stream::iter(&listing.files).map(Ok).try_for_each_concurrent(CONCURRENCY, async |file| {
-        download.file(file).await.with_context(|| format!("could not get {:?}", file.path))
-    });
+    let get = async |file: &File| download.file(file).await.with_context(|| format!("could not get {:?}", file.path));
+    let (small, large): (Vec<&File>, Vec<&File>) = listing.files.iter().partition(|file| file.size <= SMALL);
+    let all = |files, at_once| futures::stream::iter(files).map(Ok).try_for_each_concurrent(at_once, &get);
+    let files = futures::future::try_join(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY));
     let fetched = tokio::select! {
         fetched = files => fetched,
         never = download.show(total, before) => match never {},

@@ -5,7 +5,7 @@ use nydus_control::socket::collections::{Image, Named};
 use serde_json::json;
 
 use crate::cache::terminal;
-use crate::mirror::{Failure, Login, Mirror, Place, url_of};
+use crate::mirror::{Failure, Login, Mirror, Place, url_of, warn_of};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -23,5 +23,5 @@ pub(super) async fn run(Options { url, login, place }: Options, raw: bool) -> an
 }
 
 pub(super) async fn make(mirror: &Mirror, url: String) -> Result<Image, Failure> {
-    mirror.follow("/images", &Named { url }, "verified").await
+    mirror.follow("/images", &Named { url }, "verified").await.map(warn_of)
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
@@ -14,15 +15,17 @@ use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
 use nydus_control::client::{self, Body, Client, Error};
 use nydus_control::socket::SOCKET;
-use nydus_control::socket::collections::Line;
+use nydus_control::socket::collections::{HUB_AUTHORIZATION, Line, RetryAfter, WithOmissions};
 use nydus_host::input;
+use nydus_host::sync::lock;
 use nydus_registry::Credential;
 use nydus_registry::registry::Reference;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cache::places;
-use crate::progress::Meter;
+use crate::cache::terminal::escape;
+use crate::progress::{self, Meter};
 
 /// Bytes of a JSON response.
 const MAX_RESPONSE: usize = 256 << 20;
@@ -30,6 +33,8 @@ const MAX_RESPONSE: usize = 256 << 20;
 const SILENCE: Duration = Duration::from_secs(600);
 /// How long a request that fails for a passing reason is repeated without progress: the mirror may be restarting.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// How long one request waits for rate limits in all.
+const LIMIT_PATIENCE: Duration = Duration::from_secs(3600);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -37,7 +42,7 @@ pub(super) const URLS: &str = "\
 URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
 Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the weight files with WORD in their path.
 
-Without --credential-file, hf:// uses HF_TOKEN, s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and oci:// Docker's config.json.";
+Without --credential-file, every URL of a hub uses HF_TOKEN, s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and oci:// Docker's config.json.";
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Places")]
@@ -63,10 +68,12 @@ pub(super) struct Login {
     credential_file: Option<PathBuf>,
 }
 
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
 impl Login {
     pub(super) fn credential(&self, url: &str) -> anyhow::Result<Credential> {
-        let variable =
-            |name| std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
         if let Some(file) = &self.credential_file {
             let text = input::read_text(file, input::MAX_CONFIG)
                 .with_context(|| format!("could not read {}", file.display()))?;
@@ -95,6 +102,12 @@ impl Login {
         }
         .unwrap_or_default())
     }
+}
+
+/// Prints what a result leaves out, and returns the result.
+pub(super) fn warn_of<T>(WithOmissions { value, omissions }: WithOmissions<T>) -> T {
+    omissions.warnings.iter().for_each(|warning| progress::say(&format!("warning: {}", escape(warning))));
+    value
 }
 
 /// Takes a name without a scheme for that of an image.
@@ -148,7 +161,9 @@ impl Retries {
             self.best = (done, None);
         }
         let is_passing = error.downcast_ref::<Failure>().is_some_and(|failure| match failure {
-            Failure::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
+            Failure::Refused { status, text } => {
+                matches!(status.as_u16(), 429 | 502..=504) && RetryAfter::find(text).is_none()
+            }
             Failure::Connect { .. } | Failure::Broken(_) => true,
         });
         if !is_passing || self.best.1.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
@@ -163,11 +178,13 @@ impl Retries {
 pub(super) struct Mirror {
     socket: PathBuf,
     credential: Credential,
+    /// The end of the last wait of which the user was told.
+    announced: Mutex<Option<Instant>>,
 }
 
 impl Mirror {
     pub(super) fn at(data_dir: &std::path::Path) -> Self {
-        Self { socket: data_dir.join(SOCKET), credential: Credential::Anonymous }
+        Self { socket: data_dir.join(SOCKET), credential: Credential::Anonymous, announced: Mutex::default() }
     }
 
     pub(super) fn with(self, credential: Credential) -> Self {
@@ -183,11 +200,38 @@ impl Mirror {
         };
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
+        } else if let Some(token) = variable("HF_TOKEN").filter(|token| !token.contains(char::is_control)) {
+            request = request.header(HUB_AUTHORIZATION, format!("Bearer {token}"));
         }
         let client = Client::unix(&self.socket).with_timeout(PATIENCE);
         tokio::select! {
             response = client.send(request, body) => response.map_err(|error| self.describe(error)),
             error = hang_of(&client) => Err(broken(error)),
+        }
+    }
+
+    /// Repeats an attempt when the rate limit that it has met ends.
+    async fn patiently<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut waited = Duration::ZERO;
+        loop {
+            let outcome = attempt().await;
+            let Err(Failure::Refused { text, .. }) = &outcome else { return outcome };
+            let Some(RetryAfter(wait)) = RetryAfter::find(text).filter(|_| waited < LIMIT_PATIENCE) else {
+                return outcome;
+            };
+            let wait = wait.clamp(RETRY_PAUSE, LIMIT_PATIENCE);
+            self.announce(wait, text);
+            tokio::time::sleep(wait).await;
+            waited += wait;
+        }
+    }
+
+    /// Many requests meet the same limit.
+    fn announce(&self, wait: Duration, why: &str) {
+        let mut announced = lock(&self.announced);
+        if announced.is_none_or(|end| end <= Instant::now()) {
+            *announced = Some(Instant::now() + wait);
+            progress::say(&format!("waiting for {} s: {}", wait.as_secs(), escape(why)));
         }
     }
 
@@ -215,9 +259,12 @@ impl Mirror {
         query: &[(&str, &str)],
         from: u64,
     ) -> Result<Response<Incoming>, Failure> {
-        let request = Request::get(nydusd::api::client::with_query(path, query));
-        self.send(if from > 0 { request.header("range", format!("bytes={from}-")) } else { request }, Body::default())
-            .await
+        self.patiently(async || {
+            let request = Request::get(nydusd::api::client::with_query(path, query));
+            let request = if from > 0 { request.header("range", format!("bytes={from}-")) } else { request };
+            self.send(request, Body::default()).await
+        })
+        .await
     }
 
     async fn post(&self, path: &str, request: &impl Serialize) -> Result<Response<Incoming>, Failure> {
@@ -226,7 +273,8 @@ impl Mirror {
     }
 
     pub(super) async fn call<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, Failure> {
-        serde_json::from_slice(&whole(self.post(path, request).await?).await?).map_err(broken)
+        let response = self.patiently(async || self.post(path, request).await).await?;
+        serde_json::from_slice(&whole(response).await?).map_err(broken)
     }
 
     /// Makes a long request, and shows its progress.
@@ -252,7 +300,11 @@ impl Mirror {
         request: &impl Serialize,
         mut show: impl FnMut(Line<T>),
     ) -> Result<T, Failure> {
-        let (mut body, mut buffer) = (self.post(path, request).await?.into_body(), Vec::new());
+        self.patiently(async || Self::read_lines(self.post(path, request).await?.into_body(), &mut show).await).await
+    }
+
+    async fn read_lines<T: DeserializeOwned>(mut body: Incoming, mut show: impl FnMut(Line<T>)) -> Result<T, Failure> {
+        let mut buffer = Vec::new();
         loop {
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 match serde_json::from_slice(buffer.drain(..=end).as_slice()).map_err(broken)? {

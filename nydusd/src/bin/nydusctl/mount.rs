@@ -48,7 +48,7 @@ pub(super) struct Options {
 pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
     let Options { url, dir, config, work_dir, login, source, mountpoint, kind, place } = options;
     if let Some((url, dir)) = url.zip(dir) {
-        let image = host::mount(place.mirror()?, login.credential(&url)?, url, &dir, config, &work_dir).await?;
+        let image = host::mount(place.mirror()?, &login, url, &dir, config, &work_dir).await?;
         let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
         return terminal::output(&if raw { terminal::json(&json!(image)) } else { text });
     }

@@ -53,6 +53,11 @@ pub(super) fn write(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
+/// Writes a line that stays, in place of a meter's.
+pub(super) fn say(line: &str) {
+    write(&format!("{}{line}\n", if io::stderr().is_terminal() { "\r\x1b[K" } else { "" }));
+}
+
 pub(super) fn percent(part: u64, whole: u64) -> u64 {
     (u128::from(part) * 100 / u128::from(whole.max(1))) as u64
 }

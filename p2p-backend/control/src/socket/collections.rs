@@ -2,26 +2,73 @@
 //!
 //! | request | body | response |
 //! | --- | --- | --- |
-//! | `POST /files/list` | [`Named`] | [`Listing`] |
+//! | `POST /files/list` | [`Named`] | [`Listing`], with [`Omissions`] |
 //! | `GET /files/content?url=&object=` | | the bytes; takes `Range` |
 //! | `POST /files/status` | [`Named`] | [`Status`] |
-//! | `POST /images` | [`Named`] | [`Line`]s, then [`Image`] |
+//! | `POST /images` | [`Named`] | [`Line`]s, then [`Image`], with [`Omissions`] |
 //! | `GET /images/layer?url=` | | the tar with the bootstrap |
 //! | `POST /puts` | [`Put`] | [`Upload`] |
 //! | `PUT /puts/UPLOAD/SHA256?offset=` | the bytes | |
 //! | `POST /puts/UPLOAD` | | [`Line`]s, then [`Item`] |
-//! | `POST /cache/pin` | [`Pin`] | [`Line`]s, then [`Item`] |
+//! | `POST /cache/pin` | [`Pin`] | [`Line`]s, then [`Item`], with [`Omissions`] |
 //! | `POST /cache/unpin` | [`Named`] | [`Released`] |
 //! | `POST /cache/rm` | [`Named`] | [`Removed`] |
 //!
 //! A credential is the header `Authorization`. Times are seconds since 1970.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 /// The most files of a collection: a bootstrap has no more blobs.
 pub const MAX_FILES: usize = 65_535;
+
+/// Stands for `Authorization` if there is none, and the URL is a hub's. Only the mirror knows which URLs are.
+pub const HUB_AUTHORIZATION: &str = "x-shoal-hub-authorization";
+
+/// Ends the text of an error that a rate limit has caused. A [`Line`] has no other place for the time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetryAfter(pub Duration);
+
+impl RetryAfter {
+    const LEAD: &str = "; the limit ends in ";
+
+    /// Finds it in the text of an error.
+    pub fn find(text: &str) -> Option<Self> {
+        let (seconds, _) = text.rsplit_once(Self::LEAD)?.1.split_once(" s")?;
+        Some(Self(Duration::from_secs(seconds.parse::<u32>().ok()?.into())))
+    }
+}
+
+impl fmt::Display for RetryAfter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{} s", Self::LEAD, self.0.as_secs())
+    }
+}
+
+/// What is at a URL, and not among its files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Omissions {
+    /// Sentences for the user.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The URL with all weight files, if the key `weights` has left some out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub all_weights: Option<String>,
+}
+
+/// A response with the fields of both.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithOmissions<T> {
+    #[serde(flatten)]
+    pub value: T,
+    #[serde(flatten)]
+    pub omissions: Omissions,
+}
 
 /// A request about one URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -179,7 +179,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> &str {
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date.
-pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = text(headers, RETRY_AFTER);
     match text.parse::<u64>() {
         // Capped at one day.

@@ -106,8 +106,8 @@ fn coarsen(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 /// A mirror names the image of a model `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`.
 fn without_commit(repository: &str) -> &str {
     let commit = match repository.split('/').collect::<Vec<_>>()[..] {
-        ["hf", _, "datasets" | "spaces", _, _] => return repository,
-        ["hf", _, "datasets" | "spaces", _, _, commit] | ["hf", _, _, _, commit] => commit,
+        ["hf", _, "datasets" | "spaces" | "kernels", _, _] => return repository,
+        ["hf", _, "datasets" | "spaces" | "kernels", _, _, commit] | ["hf", _, _, _, commit] => commit,
         _ => return repository,
     };
     &repository[..repository.len() - commit.len() - 1]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::bulk::BulkBlobs;
+use crate::catalog::Catalog;
 use crate::context::{Context, Timer};
 use crate::download::{BUSY_RETRY, RegistryReads, Source};
 use crate::grid::{Mask, Object, group_of};
@@ -25,6 +26,8 @@ const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_EXTENSIONS: u32 = 3;
 /// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
 const WINDOW_WITHOUT_PEERS: usize = 192;
+/// So many small files take no room in the window while they come from their source: they wait for its latency, not for the link.
+const MAX_SMALL_FILES: usize = 96;
 /// Requests and reads of bulk transfers beyond the node's window. Each has a connection.
 const MAX_BULK: usize = 192;
 /// How many deadlines a peer gets for one piece while it says that its registry is late.
@@ -400,6 +403,7 @@ impl OutgoingRequests {
         peers: &Peers,
         reads: &RegistryReads,
         bulk: &BulkBlobs,
+        catalog: &Catalog,
         urgency: Urgency,
     ) -> bool {
         let window = match urgency {
@@ -416,7 +420,18 @@ impl OutgoingRequests {
         let relayed = self.iter().filter(|request| request.readers >= Some(urgency) && request.is_relayed());
         let own = reads.iter().filter(|read| read.for_readers && read.urgency >= urgency);
         let waiting = relayed.map(|request| request.scope.object).chain(own.map(|read| read.request.object));
-        self.in_use(reads, urgency) < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK)
+        let small = reads
+            .iter()
+            .filter(|read| read.for_readers && read.urgency >= urgency)
+            .map(|read| read.request.object)
+            .chain(
+                self.iter()
+                    .filter(|request| request.readers >= Some(urgency) && request.scope.is_to_home())
+                    .map(|request| request.scope.object),
+            )
+            .filter(|object| catalog.is_small_file(*object));
+        self.in_use(reads, urgency)
+            < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK) + small.count().min(MAX_SMALL_FILES)
     }
 
     /// Counts the pieces of a bulk transfer that take room in its window.

@@ -80,8 +80,14 @@ impl Scheduler {
                 .iter()
                 .any(|(_, other)| other.have.has(at.piece) || other.coming.has(at.piece));
             if download.is_queued() && download.attempts.referrals == 0 && !is_known {
-                let has_room =
-                    self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, download.urgency());
+                let has_room = self.requests.has_room(
+                    &self.cx,
+                    &self.peers,
+                    &self.reads,
+                    &self.bulk,
+                    &self.catalog,
+                    download.urgency(),
+                );
                 if !has_room || self.exceeds_bulk_limits(at) {
                     return;
                 }

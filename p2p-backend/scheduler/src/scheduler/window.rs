@@ -52,7 +52,8 @@ impl Scheduler {
                 };
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
             let has_room = || {
-                self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, urgency) || self.overtakes(at)
+                self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
+                    || self.overtakes(at)
             };
             if !(waits || is_owed || is_starved || has_room()) {
                 is_starved = true;

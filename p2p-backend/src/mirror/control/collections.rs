@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
-use nydus_control::socket::collections::{Line, Named, Pin};
+use nydus_control::socket::collections::{Line, Named, Pin, WithOmissions};
 use nydus_host::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,7 @@ fn follow<T: Serialize>(
 async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let listing =
         own.collections.lister.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
-    Ok(Json(listing.describe()?).into_response())
+    Ok(Json(WithOmissions { value: listing.describe()?, omissions: listing.omissions.clone() }).into_response())
 }
 
 async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {
@@ -121,7 +121,10 @@ async fn image(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let Named { url } = parse(&body)?;
     let mut caller = Caller::new(&headers, Listener::Pods);
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
-    lines(|progress| async move { own.models.name_image(&url, &listing, &caller, &progress).await })
+    lines(|progress| async move {
+        let value = own.models.name_image(&url, &listing, &caller, &progress).await?;
+        Ok(WithOmissions { value, omissions: listing.omissions.clone() })
+    })
 }
 
 async fn layer(State(own): Own, Query(Named { url }): Query<Named>, headers: HeaderMap) -> Reply {
@@ -150,7 +153,10 @@ async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let Pin { url, expires } = parse(&body)?;
     let mut caller = Caller::new(&headers, Listener::Node);
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
-    lines(|progress| async move { own.pins.pin(&url, &listing, expires, &caller, &progress).await })
+    lines(|progress| async move {
+        let value = own.pins.pin(&url, &listing, expires, &caller, &progress).await?;
+        Ok(WithOmissions { value, omissions: listing.omissions.clone() })
+    })
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {

@@ -6,7 +6,7 @@ use nydus_test_support::layers::{assert_imports, modules};
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    &["counters", "origin", "quantity", "tasks"],
+    &["counters", "newest", "origin", "quantity", "tasks"],
     &["cluster"],
     &["cache", "compat"],
     &["peers", "settings"],
@@ -14,8 +14,9 @@ const LAYERS: &[&[&str]] = &[
     &["names", "upstream"],
     &["transfer"],
     &["serve", "services"],
+    &["sources"],
     &["orders"],
-    &["proxy", "sources"],
+    &["proxy"],
     &["collections", "status"],
     &["models", "plain", "preheat", "puts"],
     &["pins"],

@@ -1,29 +1,34 @@
-//! The hub's documents: revisions, trees and refs. During an outage some follow from others, because each client asks differently.
+//! The hub's API for one revision: its description, its tree, and single entries of that.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::response::Response;
+use bytes::Bytes;
+use futures::FutureExt as _;
 use http::Method;
+use http::header::{CONTENT_TYPE, WARNING};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
-use super::tree::Tree;
-use super::{ask, copy, link_next, tree};
-use crate::cache::document::{Document, Head, MAX_BODY};
+use super::link_next;
+use super::lookup::{Lookup, Subject};
+use super::outage::{derived, no_entry};
+use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::sources::endpoint::respond;
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
-use crate::upstream::hub::route::{Place, is_commit};
-use crate::upstream::hub::{COMMIT, ERROR_CODE, NO_ENTRY, WHOLE, classify, name, route, whole_tree_name};
+use crate::upstream::hub::gate::HAS_GATE;
+use crate::upstream::hub::route::{Place, Route, is_commit};
+use crate::upstream::hub::tree::{self, Tree};
+use crate::upstream::hub::{COMMIT, ERROR_CODE, WHOLE, classify, commit_of, learn, name};
 use crate::upstream::source::Source;
 use crate::upstream::source::client::Outgoing;
-use crate::upstream::source::question::{Outcome, Question};
+use crate::upstream::source::question::{Question, SourceError};
 
-/// Pages are joined, because llama.cpp reads only the first, until there are so many entries.
-const JOINED_ENTRIES: usize = 10_000;
-/// Or so many pages.
-const JOINED_PAGES: usize = 50;
 /// Entries in one page of the hub.
 const PAGE: usize = 1000;
 const SHALLOW: &str = "recursive=false&expand=false";
@@ -34,66 +39,84 @@ const SMALL: &str = "small";
 struct Revision {
     sha: Option<String>,
     siblings: Option<Vec<IgnoredAny>>,
+    /// `false`, or the kind of gate.
+    gated: Option<Value>,
 }
 
-/// Returns the question about the request's own URL.
-fn about_request(
+pub(super) fn about_revision(
     source: &Arc<Source>,
     request: &Request,
-    name: String,
-    is_commit: bool,
+    place: Place<'_>,
+    query: Option<&str>,
     credential: &Credential,
 ) -> Question {
     let own = source.clone();
-    let url = source.url(&request.path, request.query.as_deref());
+    let is_unnamed = Route::of(&request.path) == Route::Revision { place, is_named: false };
+    let path = if is_unnamed { request.path.clone() } else { place.api("revision") };
     let theirs = credential.clone();
-    Question::new(name, credential, move |_| async move {
-        let mut document = own.client.receive(Outgoing::new(Method::GET, url), &theirs).await?.document;
+    let parameters = query.map(str::to_owned);
+    Question::new(name(&place.api("revision"), query), credential, move |_| async move {
+        let Route::Revision { place, .. } = Route::of(&path) else { return Err(SourceError::Route) };
+        let query = parameters.as_deref();
+        let asked = Instant::now();
+        let mut document =
+            own.client.receive(Outgoing::new(Method::GET, own.url(&path, query)), &theirs).await?.document;
         if document.status().is_success() {
             let malformed = |error| own.client.invalid(format!("its answer is not the JSON of a hub: {error}"));
-            let Revision { sha, siblings } = serde_json::from_slice(&document.body).map_err(malformed)?;
-            document.set_header(COMMIT, sha.filter(|sha| route::is_commit(sha)));
+            let Revision { sha, siblings, gated } = serde_json::from_slice(&document.body).map_err(malformed)?;
+            document.set_header(COMMIT, sha.filter(|sha| is_commit(sha)));
             document.set_header(SMALL, siblings.filter(|all| all.len() < PAGE).map(|_| String::new()));
+            document.set_header(HAS_GATE, gated.map(|gate| (gate != false).to_string()));
+            if let Some(commit) = commit_of(&document).filter(|commit| *commit != place.revision) {
+                own.keep_lasting(&name(&place.root_at(commit).api("revision"), query), &theirs, document.clone()).await;
+            }
         }
-        classify(&mut document, is_commit);
+        classify(&mut document, is_commit(place.revision));
+        learn(&own, place, &theirs, &document, asked).await;
         Ok(document)
     })
 }
 
-pub(super) async fn refs(source: &Arc<Source>, request: &Request) -> Result<Response, Failure> {
-    let name = name(&request.path, request.query.as_deref());
-    let question = |credential: &Credential| about_request(source, request, name.clone(), false, credential);
-    Ok(respond(&ask(source, request, question, || async { None }).await?))
-}
-
-pub(super) async fn revision_of(source: &Arc<Source>, request: &Request, place: Place<'_>) -> Outcome {
-    let own_name = name(&place.api("revision"), request.query.as_deref());
-    let question = |credential: &Credential| {
-        about_request(source, request, own_name.clone(), is_commit(place.revision), credential)
-    };
-    let of_main = || async {
-        let main =
-            copy(source, &name(&place.root_at("main").api("revision"), request.query.as_deref()), &request.credential)
-                .await?;
-        (main.header(COMMIT) == Some(place.revision)).then_some(main)
-    };
-    ask(source, request, question, of_main).await
-}
-
-pub(super) async fn revision(
-    source: &Arc<Source>,
-    request: &Request,
-    place: Place<'_>,
-    is_named: bool,
-) -> Result<Response, Failure> {
-    let document = revision_of(source, request, place).await?;
-    // A download of all files follows. Not every client asks for the tree, but the next one may during an outage.
-    if let (true, Some(commit), Some(_)) = (is_named, document.header(COMMIT), document.header(SMALL)) {
-        let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
-        let question = about_tree(source, place.root_at(commit), WHOLE, &credential);
-        source.look_up_later(question);
+pub(super) async fn revision(lookup: Lookup<'_>, place: Place<'_>, is_named: bool) -> Result<Response, Failure> {
+    let Lookup { source, request } = lookup;
+    let document = lookup.about(Subject::Revision { query: request.query.as_deref() }, place).await?;
+    // A download of all files follows. Not every client asks for the tree, which saves requests, and serves during an outage.
+    if let (true, Some(commit), Some(_)) = (is_named, commit_of(&document), document.header(SMALL)) {
+        let is_open = document.head.is_public && document.header(HAS_GATE) != Some("true");
+        let credential = if is_open { &Credential::default() } else { &request.credential };
+        source.look_up_later(tree::about(source, place.root_at(commit), WHOLE, credential));
     }
     Ok(respond(&document))
+}
+
+/// What a route asks for whose answer states no commit.
+struct Settled {
+    /// A commit, unless the hub names none.
+    revision: String,
+    /// If that is from an earlier answer.
+    warning: Option<String>,
+}
+
+impl Settled {
+    async fn of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Self, Failure> {
+        if is_commit(place.revision) {
+            return Ok(Self { revision: place.revision.to_owned(), warning: None });
+        }
+        let answer = lookup.about(Subject::Revision { query: None }, place.root_at(place.revision)).await?;
+        if answer.head.is_refusal && answer.header(ERROR_CODE).is_some() {
+            return Err(Failure::Answer(answer.into()));
+        }
+        let revision = commit_of(&answer).unwrap_or(place.revision).to_owned();
+        Ok(Self { revision, warning: answer.header(WARNING.as_str()).map(str::to_owned) })
+    }
+
+    fn respond(&self, document: &Document) -> Response {
+        let mut answer = respond(document);
+        if let Some(Ok(warning)) = self.warning.as_deref().map(str::parse) {
+            answer.headers_mut().insert(WARNING, warning);
+        }
+        answer
+    }
 }
 
 /// Returns the usual queries of a tree in one spelling, and others as they are.
@@ -109,69 +132,60 @@ fn tree_query(query: Option<&str>) -> &str {
     canonical
 }
 
-pub(super) fn about_tree(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
-    let own = source.clone();
-    let path = place.api("tree");
-    let theirs = credential.clone();
-    let is_commit = is_commit(place.revision);
-    // Expanded pages are short and slow.
-    let pages = if query.to_ascii_lowercase().contains("expand=true") { 1 } else { JOINED_PAGES };
-    let mut next = Some(query.to_owned());
-    Question::new(name(&path, Some(query)), credential, move |_| async move {
-        let mut tree = Tree::default();
-        let mut document = Document::default();
-        for _ in 0..pages {
-            let page = own.client.receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs).await?;
-            (document, next) = (page.document, tree::next_query(&page.headers));
-            classify(&mut document, is_commit);
-            if !document.status().is_success() {
-                return Ok(document);
-            }
-            tree.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
-            if next.is_none() || tree.entries >= JOINED_ENTRIES || tree.bytes() >= MAX_BODY / 4 {
-                break;
-            }
-        }
-        tree.write_into(&mut document);
-        document.set_header(tree::NEXT, next);
-        Ok(document)
-    })
-}
-
-pub(super) async fn tree(source: &Arc<Source>, request: &Request, place: Place<'_>) -> Result<Response, Failure> {
-    let query = tree_query(request.query.as_deref());
-    let of_whole = || async {
-        let commit =
-            commit_of(source, place, &request.credential).await.filter(|_| [WHOLE, SHALLOW].contains(&query))?;
-        let whole = whole_tree(source, place.root_at(&commit), &request.credential).await?;
-        Some(match tree::listing(&whole, place.path, query == WHOLE) {
-            Some(body) => Document { body: body.into(), ..whole },
-            None => no_entry(&whole, &commit),
-        })
+pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Response, Failure> {
+    let settled = Settled::of(lookup, place).await?;
+    let place = Place { revision: &settled.revision, ..place };
+    let query = tree_query(lookup.request.query.as_deref());
+    // Clients do without the fields that `expand` adds.
+    let of_whole = async {
+        let whole = lookup.copies().tree(place).await.filter(|_| !query.contains("cursor="))?;
+        let is_recursive = query.split('&').any(|parameter| tree_query(Some(parameter)) == WHOLE);
+        let listing = tree::listing(&whole, place.path, is_recursive);
+        Some(listing.map_or_else(|| no_entry(&whole, place.revision), |body| derived(&whole, body)))
     };
-    let document = ask(source, request, |credential| about_tree(source, place, query, credential), of_whole).await?;
-    let mut answer = respond(&document);
-    link_next(&mut answer, request, document.header(tree::NEXT));
+    let document =
+        lookup.ask(|credential| tree::about(lookup.source, place, query, credential), of_whole.boxed()).await?;
+    let mut answer = settled.respond(&document);
+    link_next(&mut answer, lookup.request, &place.api("tree"), document.header(tree::NEXT));
     Ok(answer)
 }
 
-/// Returns the commit that a revision was last known as.
-pub(super) async fn commit_of(source: &Arc<Source>, place: Place<'_>, credential: &Credential) -> Option<String> {
-    if is_commit(place.revision) {
-        return Some(place.revision.to_owned());
+/// Reads the paths of a request, which is JSON or a form.
+fn paths_of(form: &[u8]) -> BTreeSet<String> {
+    #[derive(Deserialize)]
+    struct Asked {
+        paths: BTreeSet<String>,
     }
-    let revision = copy(source, &name(&place.root_at(place.revision).api("revision"), None), credential).await?;
-    revision.header(COMMIT).filter(|commit| is_commit(commit)).map(str::to_owned)
+    let fields = url::form_urlencoded::parse(form).filter(|(key, _)| key == "paths").map(|(_, path)| path.into_owned());
+    serde_json::from_slice(form).map_or_else(|_| fields.collect(), |Asked { paths }| paths)
 }
 
-/// Returns a copy of the tree with all files of a commit.
-pub(super) async fn whole_tree(source: &Arc<Source>, root: Place<'_>, credential: &Credential) -> Option<Document> {
-    copy(source, &whole_tree_name(root), credential).await.filter(tree::is_complete)
-}
-
-/// Returns the hub's answer for a path that a whole tree lacks.
-pub(super) fn no_entry(whole: &Document, commit: &str) -> Document {
-    let headers =
-        [(ERROR_CODE, NO_ENTRY), (COMMIT, commit)].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Document { head: Head { status: 404, headers, ..whole.head.clone() }, ..Document::default() }
+pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes) -> Result<Response, Failure> {
+    let Lookup { source, request } = lookup;
+    let settled = Settled::of(lookup, place).await?;
+    let place = Place { revision: &settled.revision, ..place };
+    let url = source.url(&place.api("paths-info"), request.query.as_deref());
+    let kind = request.headers.get(CONTENT_TYPE).cloned();
+    let name = format!("{url} {kind:?} {}", blake3::hash(&form));
+    let outgoing = Outgoing { body: Some(form.clone()), ..Outgoing::new(Method::POST, url).with(CONTENT_TYPE, kind) };
+    let question = |credential: &Credential| {
+        let own = source.clone();
+        let theirs = credential.clone();
+        let outgoing = outgoing.clone();
+        Question::new(name.clone(), credential, move |_| async move {
+            let mut document = own.client.receive(outgoing, &theirs).await?.document;
+            if document.status().is_success() {
+                let mut entries = Tree::default();
+                entries.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
+                entries.write_into(&mut document);
+            }
+            Ok(document)
+        })
+    };
+    let of_whole = async {
+        let paths = Some(paths_of(&form)).filter(|paths| !paths.is_empty())?;
+        let whole = lookup.copies().tree(place).await?;
+        Some(derived(&whole, tree::select(&whole, &paths)))
+    };
+    Ok(settled.respond(&lookup.ask(question, of_whole.boxed()).await?))
 }

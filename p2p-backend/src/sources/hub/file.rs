@@ -5,15 +5,12 @@ use http::header::{CONTENT_LENGTH, LOCATION, RETRY_AFTER};
 use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::api::{commit_of, no_entry, whole_tree};
-use super::{ask, copy};
-use crate::origin::Credential;
+use super::lookup::{Lookup, Subject};
 use crate::sources::endpoint::{Endpoint, File};
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
 use crate::upstream::hub::permanent;
 use crate::upstream::hub::route::{Place, is_commit};
-use crate::upstream::source::file_name;
 use crate::upstream::source::question::successful;
 
 /// Clients refuse to download a file without Xet if HEAD states more.
@@ -45,22 +42,10 @@ async fn serve(
     place: Place<'_>,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
-    let source = &endpoint.source;
-    let of_commit = || async {
-        let commit = commit_of(source, place, &request.credential).await?;
-        if let Some(file) =
-            copy(source, &file_name(&Place { revision: &commit, ..place }.locator()), &request.credential).await
-        {
-            return Some(file);
-        }
-        let whole = whole_tree(source, place.root_at(&commit), &request.credential).await?;
-        whole.row(place.path).is_none().then(|| no_entry(&whole, &commit))
-    };
-    let asked = place.locator();
-    let document =
-        successful(ask(source, request, |credential| source.about_file(&asked, credential), of_commit).await?)?;
-    let credential = if document.head.is_public { Credential::default() } else { request.credential.clone() };
-    let locator = permanent(place, &document).unwrap_or(asked);
+    let lookup = Lookup { source: &endpoint.source, request };
+    let document = successful(lookup.about(Subject::File, place).await?)?;
+    let credential = lookup.reader_of(&document);
+    let locator = permanent(place, &document).unwrap_or_else(|| place.locator());
     let size = document.head.size;
     // Clients send their GET there, so that they get this file also if the branch moves after HEAD.
     let pinned = request

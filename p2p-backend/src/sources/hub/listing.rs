@@ -2,20 +2,94 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
+use http::header::WARNING;
 use nydus_control::socket::collections::MAX_FILES;
+use nydus_rafs::Digest;
+use serde::{Deserialize, Serialize};
 
-use super::api::{about_tree, revision_of};
-use super::{ask, tree};
+use super::lookup::{Lookup, Subject};
 use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::sources::catalog::Listed;
 use crate::sources::endpoint::Endpoint;
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
+use crate::upstream::hub::branches::{Branch, State};
 use crate::upstream::hub::route::{Place, Route};
-use crate::upstream::hub::{COMMIT, WHOLE, object_of};
+use crate::upstream::hub::{ERROR_CODE, GATED, NO_REVISION, WHOLE, commit_of, gate, name, object_of, tree};
 use crate::upstream::source::question::successful;
-use crate::upstream::source::{Source, path};
+use crate::upstream::source::{Source, file_name, path};
+
+/// Files that are asked about one by one for an outage, if none of them shows the right to all.
+const MAX_SINGLE: usize = 64;
+
+/// A revision of `[datasets/]ORG/NAME`, with the commit that it had when it was listed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) source: String,
+    pub(crate) repository: String,
+    pub(crate) revision: String,
+    pub(crate) commit: String,
+}
+
+/// The files of a commit, and the names of the documents that list them.
+struct Contents {
+    commit: String,
+    /// Canonical path, hash and size.
+    rows: Vec<[String; 3]>,
+    documents: Vec<String>,
+}
+
+/// Returns the locator of some file in a revision.
+fn locator_in(repository: &str, revision: &str) -> Result<String, Failure> {
+    let any = format!("{}/resolve/{}/-", path::of_plain(repository), path::encode(revision.as_bytes()));
+    path::canonical(&any).ok_or(Failure::Path)
+}
+
+fn root_of(locator: &str) -> Result<Place<'_>, Failure> {
+    let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
+    Ok(Place { path: "", ..place })
+}
+
+async fn revision_of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Document, Failure> {
+    let answer = match lookup.about(Subject::Revision { query: None }, place).await {
+        Ok(answer) => answer,
+        // During an outage, too, a name with `--` has to be read as it was before.
+        Err(failure) => {
+            let before = lookup.source.stored(&name(&place.api("revision"), None), &lookup.request.credential).await;
+            before.filter(|before| before.header(ERROR_CODE) == Some(NO_REVISION)).ok_or(failure)?
+        }
+    };
+    let code = answer.header(ERROR_CODE);
+    if code == Some("RepoNotFound") || (answer.head.status == 401 && code != Some(GATED)) {
+        return Err(Failure::Repository(answer.status()));
+    }
+    Ok(successful(answer)?)
+}
+
+async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credential) -> Result<Contents, Failure> {
+    let request = &Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
+    let lookup = Lookup { source, request };
+    let answer = revision_of(lookup, place).await?;
+    let commit = commit_of(&answer).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
+    let root = place.root_at(commit);
+    let mut next = Some(WHOLE.to_owned());
+    let mut rows = Vec::new();
+    let mut documents = vec![name(&root.api("revision"), None)];
+    while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
+        let question = |credential: &Credential| tree::about(source, root, &query, credential);
+        let page = successful(lookup.ask(question, async { None }.boxed()).await?)?;
+        let before = rows.len();
+        rows.extend(tree::rows(&page).map(|row| row.map(str::to_owned)));
+        documents.push(question(credential).name);
+        next = page.header(tree::NEXT).map(str::to_owned);
+        if next.is_some() && rows.len() == before {
+            return Err(source.client.invalid("its list of files has pages without files").into());
+        }
+    }
+    Ok(Contents { commit: commit.to_owned(), rows, documents })
+}
 
 /// Returns the commit of a revision of `[datasets/]ORG/NAME`, and its files. That grants none of them.
 pub(in crate::sources) async fn list(
@@ -24,32 +98,12 @@ pub(in crate::sources) async fn list(
     revision: &str,
     credential: &Credential,
 ) -> Result<(String, Vec<Listed>), Failure> {
-    let source = &endpoint.source;
-    let any = format!("{}/resolve/{}/-", path::of_plain(repository), path::encode(revision.as_bytes()));
-    let any = path::canonical(&any).ok_or(Failure::Path)?;
-    let Route::File(place) = Route::of(&any) else { return Err(Failure::Route) };
-    let place = place.root_at(place.revision);
-    let request = Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
-    let answer = successful(revision_of(source, &request, place).await?)?;
-    let commit = answer.header(COMMIT).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
-    let root = place.root_at(commit);
-    let mut next = Some(WHOLE.to_owned());
-    let mut rows = Vec::new();
-    while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
-        let question = |credential: &Credential| about_tree(source, root, &query, credential);
-        let page = successful(ask(source, &request, question, || async { None }).await?)?;
-        let before = rows.len();
-        rows.extend(String::from_utf8_lossy(&page.table).lines().map(str::to_owned));
-        next = page.header(tree::NEXT).map(str::to_owned);
-        if next.is_some() && rows.len() == before {
-            return Err(source.client.invalid("its list of files has pages without files").into());
-        }
-    }
+    let any = locator_in(repository, revision)?;
+    let place = root_of(&any)?;
+    let Contents { commit, rows, .. } = contents(&endpoint.source, place, credential).await?;
     let mut files = Vec::new();
-    for row in &rows {
-        let [name, hash, size] = row.splitn(3, '\t').collect::<Vec<_>>()[..] else { continue };
-        let path = path::decode(name);
-        let locator = Place { path: name, ..root }.locator();
+    for [name, hash, size] in &rows {
+        let locator = Place { path: name, ..place.root_at(&commit) }.locator();
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
@@ -58,21 +112,70 @@ pub(in crate::sources) async fn list(
                 .await
                 .map(|(context, size)| (context.access.object, size))?,
         };
-        files.push(Listed { path, size, object, locator });
+        files.push(Listed { path: path::decode(name), size, object, locator });
     }
-    Ok((commit.to_owned(), files))
+    Ok((commit, files))
 }
 
-/// Returns the document of a file, and the credential with which the hub gave it.
+impl Snapshot {
+    /// Gets the documents with which the commit loads during an outage, and returns their keys with that of the revision.
+    pub(crate) async fn prepare_for_outage(
+        &self,
+        source: &Arc<Source>,
+        credential: &Credential,
+    ) -> Result<Vec<Digest>, Failure> {
+        let any = locator_in(&self.repository, &self.revision)?;
+        let branch = root_of(&any)?;
+        let any = locator_in(&self.repository, &self.commit)?;
+        let root = root_of(&any)?;
+        let Contents { mut rows, mut documents, .. } = contents(source, root, credential).await?;
+        let anonymous = &Credential::default();
+        let request = &Request::own(String::new(), credential);
+        rows.retain(|[name, ..]| path::canonical(name).is_some());
+        rows.sort_by_cached_key(|[name, ..]| !gate::protects(name));
+        for [name, ..] in rows.iter().take(MAX_SINGLE) {
+            if gate::grant(source, root, anonymous).await.or(gate::grant(source, root, credential).await).is_some() {
+                break;
+            }
+            let locator = Place { path: name, ..root }.locator();
+            // Only the hub's own answer gives a grant.
+            let question = |credential: &Credential| source.about_file(&locator, credential).accepting(|_| false);
+            documents.push(file_name(&locator));
+            let answer = Lookup { source, request }.ask(question, async { Some(Document::default()) }.boxed()).await?;
+            // The hub fails now, or the caller wants only what is open.
+            if answer.header(WARNING.as_str()).is_some() || answer.header(ERROR_CODE) == Some(GATED) {
+                break;
+            }
+        }
+        documents.push(gate::name(root));
+        let keys = documents.iter().flat_map(|name| [source.key(name, anonymous), source.key(name, credential)]);
+        Ok(keys.chain([Branch::of(source, branch).key]).collect())
+    }
+
+    /// Asks the hub about a peer's snapshot if this node would not serve it during an outage: it knows the revision as another
+    /// commit, or `takes_peers` is false.
+    pub(crate) async fn catch_up(&self, source: &Arc<Source>, takes_peers: bool) -> Result<(), Failure> {
+        let any = locator_in(&self.repository, &self.revision)?;
+        let branch = root_of(&any)?;
+        let known = Branch::of(source, branch).known().await;
+        if takes_peers && known.is_none_or(|known| known == State::At(self.commit.clone())) {
+            return Ok(());
+        }
+        contents(source, branch, &Credential::default()).await?;
+        self.prepare_for_outage(source, &Credential::default()).await.map(drop)
+    }
+}
+
+/// Returns the document of a file, and the credential with which it is read.
 pub(in crate::sources) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
 ) -> Result<(Document, Credential), Failure> {
-    let request = Request::own(locator.to_owned(), credential);
-    let document =
-        ask(source, &request, |credential| source.about_file(locator, credential), || async { None }).await?;
-    let credential = if document.head.is_public { Credential::default() } else { credential.clone() };
+    let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
+    let lookup = Lookup { source, request: &Request::own(locator.to_owned(), credential) };
+    let document = lookup.about(Subject::File, place).await?;
+    let credential = lookup.reader_of(&document);
     Ok((document, credential))
 }
 

@@ -3,7 +3,7 @@
 /// A path in a revision of a repository. All parts are canonical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place<'a> {
-    /// `models`, `datasets` or `spaces`.
+    /// `models`, or one of [`OTHER_KINDS`].
     pub(crate) kind: &'a str,
     /// One or two segments.
     pub(crate) repo: &'a str,
@@ -21,13 +21,14 @@ pub(crate) enum Route<'a> {
         is_named: bool,
     },
     Tree(Place<'a>),
-    Refs,
-    PathsInfo,
+    /// Its revision is `main`.
+    Refs(Place<'a>),
+    PathsInfo(Place<'a>),
     Other,
 }
 
 const MODELS: &str = "models";
-const OTHER_KINDS: [&str; 2] = ["datasets", "spaces"];
+pub(crate) const OTHER_KINDS: [&str; 3] = ["datasets", "spaces", "kernels"];
 
 /// Splits `REPO/VERB/REVISION/PATH`, of which the end may be missing.
 fn split<'a>(kind: &'a str, text: &'a str, verbs: &[&str]) -> Option<(&'a str, Place<'a>)> {
@@ -58,11 +59,11 @@ impl<'a> Route<'a> {
             return Self::Other;
         };
         match split(kind, rest.trim_end_matches('/'), &["revision", "tree", "refs", "paths-info"]) {
-            Some(("refs", Place { revision: "", .. })) => Self::Refs,
+            Some(("refs", place @ Place { revision: "", .. })) => Self::Refs(Place { revision: "main", ..place }),
             Some((_, Place { revision: "", .. })) => Self::Other,
             Some(("revision", place @ Place { path: "", .. })) => Self::Revision { place, is_named: true },
             Some(("tree", place)) => Self::Tree(place),
-            Some(("paths-info", _)) => Self::PathsInfo,
+            Some(("paths-info", place)) => Self::PathsInfo(place),
             None if !rest.is_empty() && rest.matches('/').count() < 2 => {
                 Self::Revision { place: Place { kind, repo: rest, revision: "main", path: "" }, is_named: false }
             }
@@ -110,8 +111,9 @@ mod tests {
             ("api/spaces/m/revision/v1", Route::Revision { place: place("spaces", "m", "v1", ""), is_named: true }),
             ("api/models/o/m/tree/main/", Route::Tree(place("models", "o/m", "main", ""))),
             ("api/datasets/d/tree/v1/a/b", Route::Tree(place("datasets", "d", "v1", "a/b"))),
-            ("api/models/o/m/refs", Route::Refs),
-            ("api/models/o/m/paths-info/main", Route::PathsInfo),
+            ("api/models/o/m/refs", Route::Refs(place("models", "o/m", "main", ""))),
+            ("api/models/o/m/paths-info/main", Route::PathsInfo(place("models", "o/m", "main", ""))),
+            ("kernels/o/k/resolve/v1/a", Route::File(place("kernels", "o/k", "v1", "a"))),
         ] {
             assert_eq!(Route::of(path), expected, "{path}");
         }

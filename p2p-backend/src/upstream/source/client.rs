@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE};
+use http::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE,
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_host::input;
 use nydus_registry::registry::head::{content_range, length};
@@ -20,7 +22,8 @@ use crate::cache::document::{Document, Head, MAX_BODY};
 use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Listener};
 use crate::settings::PrepareError;
-use crate::settings::source::{Lend, SourceConfig};
+use crate::settings::source::{Kind, Lend, SourceConfig};
+use crate::upstream::hub::limits::{Limits, Quota};
 
 /// The headers of a source that its documents keep, and callers get.
 pub(crate) const KEPT_HEADERS: [&str; 12] = [
@@ -91,6 +94,8 @@ pub(crate) struct SourceClient {
     /// For callers' S3 keys.
     region: String,
     large: Arc<Semaphore>,
+    /// Only for a hub.
+    limits: Option<Limits>,
 }
 
 /// A request before its credential is added.
@@ -156,11 +161,17 @@ impl SourceClient {
         let account = Account::of(config)?;
         let large = Arc::new(Semaphore::new(MAX_LARGE));
         let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone()).unwrap_or_else(|| region_of(&url));
-        Ok(Self { name, url, client, received, account, lends_to_pods, region, large })
+        let limits = (config.kind == Kind::HuggingFace).then(Limits::default);
+        Ok(Self { name, url, client, received, account, lends_to_pods, region, large, limits })
     }
 
     pub(crate) fn lends_s3(&self) -> bool {
         matches!(self.account, Some(Account::S3(_)))
+    }
+
+    /// Whether the mirror signs a caller's requests for S3.
+    pub(crate) fn signs(&self, credential: &Credential) -> bool {
+        (credential.is_lent && self.lends_s3()) || credential.authorization.iter().any(|it| self.s3_key(it).is_some())
     }
 
     pub(crate) fn lends(&self, listener: Listener) -> bool {
@@ -176,7 +187,7 @@ impl SourceClient {
         UpstreamError::Invalid { by: self.label(), reason: reason.into() }
     }
 
-    /// Sends a request and follows its redirects. An error status is no error here.
+    /// Sends a request and follows its redirects. An error status is no error here, but a hub's rate limit is.
     pub(crate) async fn send(&self, request: Outgoing, credential: &Credential) -> Result<Response, UpstreamError> {
         self.send_until(request, credential, |_| false).await
     }
@@ -191,6 +202,11 @@ impl SourceClient {
         let http = self.client.http();
         let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
+            let below = request.url.path().strip_prefix(self.url.path()).filter(|_| self.is_own(&request.url));
+            let counted = self.limits.as_ref().zip(below.map(|path| Quota::of(path, credential)));
+            if let Some((limits, quota)) = counted {
+                limits.check(quota, self.label())?;
+            }
             let hop = Box::pin(http.send_for(
                 Some(&self.url),
                 self.authorize(&request, credential),
@@ -201,6 +217,9 @@ impl SourceClient {
                 None => hop.await,
             };
             let mut response = response.map_err(|error| UpstreamError::of(&self.label(), error.into()))?;
+            if let Some((limits, quota)) = counted.filter(|_| response.status() == StatusCode::TOO_MANY_REQUESTS) {
+                limits.note(quota, response.headers(), self.label())?;
+            }
             if !self.is_own(&request.url) {
                 // A caller would take it for the source's, and log in where it says.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
@@ -334,8 +353,10 @@ fn describe_file(response: &Response, size: Option<u64>) -> Document {
     let mut document = describe(response);
     if response.status().is_success() {
         (document.head.status, document.head.size) = (200, size);
-        let encoding = response.headers().get(CONTENT_ENCODING).and_then(|value| value.to_str().ok());
-        document.set_header(CONTENT_ENCODING.as_str(), encoding.map(str::to_owned));
+        for name in [CONTENT_ENCODING, CACHE_CONTROL] {
+            let value = response.headers().get(&name).and_then(|value| value.to_str().ok());
+            document.set_header(name.as_str(), value.map(str::to_owned));
+        }
     }
     document
 }

@@ -31,7 +31,7 @@ pub(crate) fn of_plain(path: &str) -> String {
     path.split('/').map(|segment| encode(segment.as_bytes())).collect::<Vec<_>>().join("/")
 }
 
-/// Appends a canonical path to a source's URL.
+/// Appends a path that [`canonical`] accepts to a source's URL.
 pub(crate) fn below(base: &Url, path: &str) -> Url {
     let mut url = base.clone();
     url.set_path(&format!("{}{path}", base.path()));

@@ -10,6 +10,7 @@ use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
 
 pub(crate) type Outcome = Result<Document, SourceError>;
+pub(super) type Accepts = Arc<dyn Fn(&Document) -> bool + Send + Sync>;
 
 /// Why a source has given no document.
 #[derive(Debug, Clone)]
@@ -32,7 +33,7 @@ impl From<UpstreamError> for SourceError {
 /// A document that is looked for.
 pub(crate) struct Question {
     /// Tells it from the source's other documents.
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(super) credential: Credential,
     /// Asks the source, given the last answer.
     pub(super) ask: Box<dyn FnOnce(Option<Document>) -> BoxFuture<'static, Outcome> + Send + Sync>,
@@ -40,6 +41,8 @@ pub(crate) struct Question {
     pub(super) revalidates: bool,
     /// During an outage a peer's copy will do.
     pub(super) takes_peers: bool,
+    /// False for a copy that a later answer has outdated.
+    pub(super) accepts: Accepts,
 }
 
 impl Question {
@@ -49,11 +52,26 @@ impl Question {
         ask: impl FnOnce(Option<Document>) -> F + Send + Sync + 'static,
     ) -> Self {
         let ask = Box::new(|before| ask(before).boxed());
-        Self { name, credential: credential.clone(), ask, revalidates: false, takes_peers: true }
+        Self {
+            name,
+            credential: credential.clone(),
+            ask,
+            revalidates: false,
+            takes_peers: true,
+            accepts: Arc::new(|_| true),
+        }
     }
 
     pub(crate) fn revalidated(self, revalidates: bool) -> Self {
         Self { revalidates, ..self }
+    }
+
+    pub(crate) fn accepting(self, accepts: impl Fn(&Document) -> bool + Send + Sync + 'static) -> Self {
+        Self { accepts: Arc::new(accepts), ..self }
+    }
+
+    pub(crate) fn accepts(&self, copy: &Document) -> bool {
+        (self.accepts)(copy)
     }
 
     pub(crate) fn without_peers(self) -> Self {

@@ -150,3 +150,36 @@ fn url_signed_for_head_is_answered() {
     assert_status(&head(&node, "/files/data/file?X-Amz-Signature=1", &[]), &[200]);
     assert_status(&get(&node, "/files/data/file?X-Amz-Signature=1", &[]), &[403]);
 }
+
+#[test]
+fn path_reaches_its_server_as_it_is_spelled() {
+    // As a CDN that signs the path. Each spelling has its own content.
+    let server = Server::start(Ipv4Addr::LOCALHOST.into(), |request| {
+        let (path, signed) = request.target.split_once("?Signature=").unwrap_or((&request.target, &request.target));
+        let content = Content::of(path);
+        if path == signed {
+            Response::file(request, &content).header("ETag", format!("{:?}", content.sha256()))
+        } else {
+            Response::new(403)
+        }
+    })
+    .unwrap();
+    let nodes = cluster(&vec![source("cdn", "files", &server.url()); 3]);
+    for path in ["/year=2026/a,b:c@d", "/year%3d2026/a,b:c@d", "/torch+cpu", "/torch%2Bcpu", "/%7Euser"] {
+        for query in [format!("?Signature={path}"), String::new()] {
+            assert_whole(&get(&nodes[0], &format!("/files/cdn{path}{query}"), &[]), &Content::of(path));
+        }
+    }
+}
+
+#[test]
+fn uncached_file_is_reported_with_its_reason() {
+    let origins = Origins::start();
+    let node = origins.node();
+    for (name, reason, count) in [("sound", "no_etag", 0), ("weak", "no_etag", 1), ("unsized", "no_length", 1)] {
+        origins.files.put(&format!("/public/{name}"), &Content::of(name));
+        assert_whole(&get(&node, &format!("/files/data/{name}"), &[]), &Content::of(name));
+        assert_eq!(node.metric(&format!("nydus_p2p_sources_uncached_total{{name=\"data\",reason={reason:?}}}")), count);
+    }
+    node.wait_for_log(&["passed through uncached", "weak", "no strong ETag"]);
+}

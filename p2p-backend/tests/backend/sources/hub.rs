@@ -189,7 +189,7 @@ fn spoilt_resume_starts_over_after_a_restart() {
 fn refusal_ends_service_in_an_outage() {
     let origins = Origins::start();
     origins.hub.push("org/model", &model(1, MIB));
-    let node = origins.node();
+    let mut node = origins.node();
     let failed = &[401, 429, 502, 503, 504][..];
     for (fault, statuses) in [
         (None, &[200][..]),
@@ -200,6 +200,11 @@ fn refusal_ends_service_in_an_outage() {
         origins.set(fault);
         for path in ["/hf/hub/api/models/org/model/revision/main", "/hf/hub/org/model/resolve/main/config.json"] {
             assert_status(&get(&node, path, &[NO_CACHE]), statuses);
+        }
+        // A node asks nothing while it knows of a rate limit.
+        if matches!(fault, Some(Fault::Status(429))) {
+            node.kill(Signal::SIGTERM);
+            node.run();
         }
     }
 }
@@ -238,4 +243,64 @@ fn file_that_is_always_wrong_ends_in_an_error() {
     let answers: Vec<Answer> = (0..4).map(|_| get(&node, "/hf/hub/org/model/resolve/main/weights", &[])).collect();
     assert!(answers[..3].iter().all(|answer| answer.status == 429 || !answer.is_complete), "{answers:?}");
     assert!(answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"), "{answers:?}");
+}
+
+#[test]
+fn all_kinds_of_repository_and_long_paths_are_shared() {
+    let origins = Origins::start();
+    let nodes = cluster(&vec![origins.sources(); 3]);
+    let long = vec!["語".repeat(60); 3].join("/");
+    for (seed, kind) in (0..).zip(["datasets", "spaces", "kernels"]) {
+        let content = Content::noise(seed, 5 * MIB);
+        let commit = origins.hub.push(&format!("{kind}/org/name"), &[(&long, content.clone())]);
+        let path = format!("/hf/hub/{kind}/org/name/resolve/main/{}", long.replace('語', "%E8%AA%9E"));
+        origins.set(None);
+        let tree = get(&nodes[0], &format!("/hf/hub/api/{kind}/org/name/tree/main?recursive=true"), &[]);
+        assert!(tree.text().contains(&content.sha256()) && !tree.text().contains("xetHash"), "{tree:?}");
+        for node in &nodes {
+            let answer = get(node, &path, &[]);
+            assert_whole(&answer, &content);
+            assert_eq!(answer.header("x-repo-commit"), commit);
+            origins.hub.cdn.state().fault = Some(Fault::Down);
+        }
+    }
+}
+
+#[test]
+fn bucket_keeps_what_its_redirect_states() {
+    let hub = Server::start(Ipv4Addr::LOCALHOST.into(), |request| match &*request.path() {
+        "/buckets/org/b/resolve/a/b" => Response::new(302)
+            .header("Location", "/stored")
+            .header("X-Xet-Hash", "e")
+            .header("Link", "<a>; rel=\"xet-auth\""),
+        _ => Response::document(request, "application/json", "[]"),
+    })
+    .unwrap();
+    let node = cluster(&[source("hub", "huggingface", &hub.url())]).remove(0);
+    let answer = get(&node, "/hf/hub/buckets/org/b/resolve/a%2Fb", &[]);
+    assert!(answer.header("x-xet-hash") == "e" && answer.header("link").contains("xet-auth"), "{answer:?}");
+    node.wait_for_log(&["passed through uncached", "route"]);
+    for (verb, status) in [("paths-info", 200), ("batch", 405)] {
+        assert_status(
+            &Answer::to("POST", &url(&node, &format!("/hf/hub/api/buckets/org/b/{verb}")), &[]).unwrap(),
+            &[status],
+        );
+    }
+}
+
+#[test]
+fn forgotten_prefix_names_the_sources() {
+    let origins = Origins::start();
+    let node = origins.node();
+    for path in [
+        "/api/models/o/m",
+        "/o/m/resolve/main/a",
+        "/hf/api/models/o/m",
+        "/simple/app/",
+        "/pypi/pypi/app/",
+        "/files/hub/a",
+    ] {
+        let answer = head(&node, path, &[]);
+        assert!(answer.header("x-error-message").contains("/hf/hub/, /pypi/pypi/simple/, "), "{path}: {answer:?}");
+    }
 }

@@ -187,3 +187,24 @@ fn encoded_file_is_passed_through_unless_its_name_says_so() {
         assert_eq!(answer.header("content-encoding"), encoding);
     }
 }
+
+#[test]
+fn newer_page_replaces_its_files_in_either_format() {
+    let origins = Origins::start();
+    let node = origins.node();
+    let formats = ["Accept: text/html", "Accept: application/vnd.pypi.simple.v1+json"];
+    for project in ["app", "unhashed"] {
+        let path = origins.wheel(&format!("{project}-1.0"));
+        for (seed, accept) in (0..4).zip(formats.iter().cycle()) {
+            let wheel = origins.index.publish(project, "1.0", &[], &Content::noise(seed, 999));
+            assert_status(&get(&node, &format!("/pypi/pypi/simple/{project}/"), &[accept, NO_CACHE]), &[200]);
+            let answer = get(&node, &path, &[]);
+            assert_whole(&answer, &wheel);
+            assert_eq!(answer.header("cache-control"), "no-cache", "pip would keep the old file");
+        }
+    }
+    origins.index.publish("app", "1.0", &[], &Content::of("last"));
+    assert_status(&get(&node, "/pypi/pypi/simple/app/", &[formats[0], NO_CACHE]), &[200]);
+    origins.set(Some(Fault::Down));
+    assert_status(&get(&node, &origins.wheel("app-1.0"), &[]), &[502]);
+}

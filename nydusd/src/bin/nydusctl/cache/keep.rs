@@ -10,7 +10,7 @@ use super::select::{self, Selection};
 use super::survey::Survey;
 use super::terminal::escape;
 use super::{Outcome, ls};
-use crate::mirror::{Login, Mirror};
+use crate::mirror::{Login, Mirror, warn_of};
 
 /// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is not here.
 fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
@@ -36,8 +36,11 @@ pub(super) async fn pin(
     login: &Login,
 ) -> anyhow::Result<Outcome> {
     let url = url_of(survey, typed)?;
-    let item: Item =
-        mirror.with(login.credential(&url)?).follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+    let item: Item = mirror
+        .with(login.credential(&url)?)
+        .follow("/cache/pin", &Pin { url, expires }, "fetched")
+        .await
+        .map(warn_of)?;
     let text = escape(&format!("{}: {}, {}", item.url, Size(item.size), ls::kept(&item, ls::now())));
     Ok(Outcome { text, json: json!(item), failure: None })
 }

@@ -1,5 +1,6 @@
 //! Where a download lies until it is whole: a private directory `.NAME.part` beside its target, which a later run continues.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
@@ -53,12 +54,20 @@ fn target_of(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<PathB
     Ok(target)
 }
 
+/// Returns a name that leaves room for more, and that no other target has.
+fn short_name(name: &OsStr) -> String {
+    let text = name.to_string_lossy();
+    if name.len() <= 240 && *text == *name {
+        return text.into_owned();
+    }
+    format!("{text:.50}-{:.16}", Algorithm::Blake3.digest(name.as_bytes()).to_string())
+}
+
 impl Staging {
     /// Keeps what an earlier run has left of the same files.
     pub(super) fn open(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<Self> {
         let target = target_of(output, listing)?;
-        let name: String = target.file_name().unwrap_or_default().to_string_lossy().chars().take(60).collect();
-        let dir = target.with_file_name(format!(".{name}.part"));
+        let dir = target.with_file_name(format!(".{}.part", short_name(target.file_name().unwrap_or_default())));
         let open = || {
             dir.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| private::create_dir(&dir))?;
             let found = fs::symlink_metadata(&dir)?;

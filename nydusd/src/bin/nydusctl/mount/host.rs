@@ -23,7 +23,7 @@ use nydusd::failover::{self, HolderClient};
 use serde_json::json;
 
 use crate::cache::{places, terminal};
-use crate::mirror::{self, Mirror};
+use crate::mirror::{self, Login, Mirror};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
 /// In MiB.
@@ -91,13 +91,15 @@ fn resolve(dir: &Path) -> anyhow::Result<PathBuf> {
 
 pub(super) async fn mount(
     mirror: Mirror,
-    credential: Credential,
+    login: &Login,
     url: String,
     dir: &Path,
     template: Option<PathBuf>,
     work_dir: &Path,
 ) -> anyhow::Result<Image> {
-    let (dir, mirror) = (resolve(dir)?, mirror.with(credential.clone()));
+    let mut credential = login.credential(&url)?;
+    let dir = resolve(dir)?;
+    let mirror = mirror.with(credential.clone());
     let require_free = || match nydusd::crashed::is_mountpoint(&dir) {
         true => bail!(
             "something is mounted at {0} already; `nydusctl umount {0}`, or name another directory",
@@ -109,6 +111,9 @@ pub(super) async fn mount(
     ensure!(dir.is_dir() || !dir.exists(), "{} is not a directory", dir.display());
     let template = load(template)?;
     let image = crate::image::make(&mirror, url).await?;
+    if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
+        credential = login.credential(&image.url)?;
+    }
     let bootstrap = bootstrap(&mirror, &image)
         .await
         .with_context(|| format!("could not read the bootstrap of {}", image.reference))?;

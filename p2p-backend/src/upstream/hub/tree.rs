@@ -1,18 +1,34 @@
 //! Trees: JSON lists of files and directories, which the hub sends in pages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
+use std::sync::Arc;
 
-use http::HeaderMap;
 use http::header::LINK;
+use http::{HeaderMap, Method};
+use nydus_scheduler::grid::{GROUP, PIECE};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::cache::document::Document;
-use crate::upstream::source::path;
+use super::route::{Place, is_commit};
+use super::{classify, name};
+use crate::cache::document::{Document, MAX_BODY};
+use crate::origin::Credential;
+use crate::upstream::source::client::Outgoing;
+use crate::upstream::source::question::Question;
+use crate::upstream::source::{Source, path};
+
+/// Pages are joined into one document, because llama.cpp reads only the first, until there are so many entries.
+const JOINED_ENTRIES: usize = 10_000;
+/// Or so many pages.
+const JOINED_PAGES: usize = 50;
+/// Documents of one tree that are searched for a file.
+pub(crate) const MAX_DOCUMENTS: usize = 16;
+/// The header of a document with `SHA256=XET_HASH` for each large file.
+const XET: &str = "xet";
 
 /// The header of a document with the query of its next page.
-pub(super) const NEXT: &str = "next";
+pub(crate) const NEXT: &str = "next";
 /// The header of a document whose hashes are hidden, as those of a gated repository are.
 const MASKED: &str = "masked";
 /// Bytes of one entry, with all that `expand` adds.
@@ -20,31 +36,35 @@ const MAX_ENTRY: usize = 1 << 20;
 
 /// The entries of one or more pages.
 #[derive(Debug, Default)]
-pub(super) struct Tree {
-    pub(super) entries: usize,
+pub(crate) struct Tree {
+    pub(crate) entries: usize,
     /// Each with a comma after it.
     json: Vec<u8>,
     /// Path, hash and size of each file.
     table: String,
     is_masked: bool,
+    xet: Vec<String>,
 }
 
 impl Tree {
     /// Adds a page, without its Xet hashes: with one, a client goes past the mirror.
-    pub(super) fn add(&mut self, page: &[u8]) -> Result<(), String> {
+    pub(crate) fn add(&mut self, page: &[u8]) -> Result<(), String> {
         let malformed = |error: serde_json::Error| format!("its list of files is malformed: {error}");
         for entry in serde_json::from_slice::<Vec<&RawValue>>(page).map_err(malformed)? {
             if entry.get().len() > MAX_ENTRY {
                 return Err("an entry in its list of files exceeds the limit of 1 MiB".into());
             }
             let mut entry: Map<String, Value> = serde_json::from_str(entry.get()).map_err(malformed)?;
-            entry.remove("xetHash");
+            let xet = entry.remove("xetHash").unwrap_or_default();
             let entry = Value::Object(entry);
             let content = if entry["lfs"].is_object() { &entry["lfs"] } else { &entry };
             if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
                 let hash = content["oid"].as_str().unwrap_or_default();
                 self.is_masked |= hash.contains('*');
-                let size = content["size"].as_u64().map(|size| size.to_string()).unwrap_or_default();
+                let size = content["size"].as_u64();
+                self.xet
+                    .extend(xet.as_str().filter(|_| size.is_some_and(is_large)).map(|xet| format!("{hash}={xet:.64}")));
+                let size = size.map(|size| size.to_string()).unwrap_or_default();
                 writeln!(self.table, "{}\t{}\t{size}", path::of_plain(name), path::encode(hash.as_bytes()))
                     .expect("a String takes any text");
             }
@@ -55,30 +75,87 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.json.len()
     }
 
-    pub(super) fn write_into(self, document: &mut Document) {
+    pub(crate) fn write_into(self, document: &mut Document) {
         document.body = [b"[", self.json.strip_suffix(b",").unwrap_or_default(), b"]"].concat().into();
         document.table = self.table.into();
         document.set_header(MASKED, self.is_masked.then(String::new));
+        document.set_header(XET, Some(self.xet.join(" ")));
         // It was that of the first page.
         document.set_header("etag", None);
     }
 }
 
-pub(super) fn is_masked(document: &Document) -> bool {
+/// Returns the question about a tree.
+pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
+    let own = source.clone();
+    let path = place.api("tree");
+    let theirs = credential.clone();
+    let is_commit = is_commit(place.revision);
+    // Expanded pages are short and slow.
+    let pages = if query.to_ascii_lowercase().contains("expand=true") { 1 } else { JOINED_PAGES };
+    let mut next = Some(query.to_owned());
+    Question::new(name(&path, Some(query)), credential, move |_| async move {
+        let mut tree = Tree::default();
+        let mut document = Document::default();
+        for _ in 0..pages {
+            let page = own.client.receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs).await?;
+            (document, next) = (page.document, next_query(&page.headers));
+            classify(&mut document, is_commit);
+            if !document.status().is_success() {
+                return Ok(document);
+            }
+            tree.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
+            if next.is_none() || tree.entries >= JOINED_ENTRIES || tree.bytes() >= MAX_BODY / 4 {
+                break;
+            }
+        }
+        tree.write_into(&mut document);
+        document.set_header(NEXT, next);
+        Ok(document)
+    })
+}
+
+/// Whether several nodes read a file of this size from the hub.
+pub(super) fn is_large(size: u64) -> bool {
+    size > u64::from(GROUP) * PIECE
+}
+
+/// Returns the canonical path, the hash and the size of each file.
+pub(crate) fn rows(document: &Document) -> impl Iterator<Item = [&str; 3]> {
+    let lines = std::str::from_utf8(&document.table).into_iter().flat_map(str::lines);
+    lines.filter_map(|line| Vec::from_iter(line.splitn(3, '\t')).try_into().ok())
+}
+
+pub(super) fn xet_hashes(document: &Document) -> HashMap<&str, &str> {
+    document.header(XET).unwrap_or_default().split(' ').filter_map(|pair| pair.split_once('=')).collect()
+}
+
+/// Returns the entries of a tree's documents, one at a time.
+fn entries(tree: &[Document]) -> impl Iterator<Item = (String, &RawValue)> {
+    #[derive(serde::Deserialize)]
+    struct Named {
+        path: String,
+    }
+    let all = tree.iter().flat_map(|page| serde_json::from_slice::<Vec<&RawValue>>(&page.body)).flatten();
+    all.filter_map(|entry| Some((serde_json::from_str::<Named>(entry.get()).ok()?.path, entry)))
+}
+
+/// Returns the entries with these paths.
+pub(crate) fn select(tree: &[Document], paths: &BTreeSet<String>) -> String {
+    let found = entries(tree).filter(|(path, _)| paths.contains(path)).map(|(_, entry)| entry.get());
+    format!("[{}]", Vec::from_iter(found).join(","))
+}
+
+pub(crate) fn is_masked(document: &Document) -> bool {
     document.header(MASKED).is_some()
 }
 
-/// Whether a document is a tree without a next page.
-pub(super) fn is_complete(document: &Document) -> bool {
-    document.status().is_success() && document.header(NEXT).is_none()
-}
-
 /// Returns the query of the link to the next page.
-pub(super) fn next_query(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn next_query(headers: &HeaderMap) -> Option<String> {
     let links = headers.get_all(LINK).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split('<'));
     let mut links = links.filter_map(|link| link.split_once('>'));
     let (url, _) = links.find(|(_, parameters)| parameters.replace(['"', ' '], "").contains("rel=next"))?;
@@ -86,27 +163,26 @@ pub(super) fn next_query(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Returns the listing of a directory from the whole tree; none if there is no such directory.
-pub(super) fn listing(tree: &Document, directory: &str, is_recursive: bool) -> Option<Vec<u8>> {
+pub(crate) fn listing(tree: &[Document], directory: &str, is_recursive: bool) -> Option<Vec<u8>> {
     let mut listed = Vec::new();
     let mut directories = BTreeSet::new();
     let mut implied = BTreeSet::new();
     let prefix = if directory.is_empty() { String::new() } else { format!("{}/", path::decode(directory)) };
-    for entry in serde_json::from_slice::<Vec<Value>>(&tree.body).ok()? {
-        let Some(below) = entry["path"].as_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
+    for (path, entry) in entries(tree) {
+        let Some(below) = path.strip_prefix(&prefix) else { continue };
         match below.split_once('/').filter(|_| !is_recursive) {
             Some((child, _)) => _ = implied.insert(child.to_owned()),
             None => {
                 directories.insert(below.to_owned());
-                listed.push(entry);
+                listed.push(entry.get().to_owned());
             }
         }
     }
     // Not every hub lists directories in a recursive tree.
     let implied = implied.difference(&directories);
-    listed.extend(
-        implied.map(|child| json!({ "type": "directory", "oid": "", "size": 0, "path": format!("{prefix}{child}") })),
-    );
-    (directory.is_empty() || !listed.is_empty()).then(|| Value::Array(listed).to_string().into())
+    let directory_of = |child| json!({ "type": "directory", "oid": "", "size": 0, "path": format!("{prefix}{child}") });
+    listed.extend(implied.map(|child| directory_of(child).to_string()));
+    (directory.is_empty() || !listed.is_empty()).then(|| format!("[{}]", listed.join(",")).into())
 }
 
 #[cfg(test)]
@@ -137,7 +213,8 @@ mod tests {
         assert_eq!(joined(&[json!([])]).body, "[]");
 
         let paths = |directory, is_recursive| {
-            let entries: Vec<Value> = serde_json::from_slice(&listing(&tree, directory, is_recursive)?).unwrap();
+            let entries: Vec<Value> =
+                serde_json::from_slice(&listing(std::slice::from_ref(&tree), directory, is_recursive)?).unwrap();
             Some(entries.iter().map(|entry| entry["path"].as_str().unwrap()).collect::<Vec<_>>().join(","))
         };
         let listed = [paths("", false), paths("", true), paths("a%20b", false), paths("a", false)];

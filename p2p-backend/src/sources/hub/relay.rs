@@ -1,0 +1,69 @@
+//! Passes on the hub's other routes, such as searches and buckets.
+
+use std::time::Instant;
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, LINK};
+use http::{HeaderMap, HeaderName};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::link_next;
+use crate::origin::Credential;
+use crate::sources::endpoint::{Endpoint, forwarded};
+use crate::sources::failure::Failure;
+use crate::sources::request::Request;
+use crate::sources::uncached::Reason;
+use crate::upstream::hub::branches::Branch;
+use crate::upstream::hub::route::{Route, is_commit};
+use crate::upstream::hub::{COMMIT, tree};
+use crate::upstream::source::client::Outgoing;
+
+/// Clients read a bucket only with Xet, and turn to it too if they have a tree from the hub itself in their cache.
+const PREFIXES: [&str; 4] = ["x-xet-", "x-linked-", "x-file-mode", COMMIT];
+
+/// Whether a POST only reads.
+pub(super) fn is_bucket_query(path: &str) -> bool {
+    matches!(Vec::from_iter(path.split('/'))[..], ["api", "buckets", _, _, "paths-info"])
+}
+
+pub(super) async fn answer(
+    endpoint: &Endpoint,
+    request: &Request,
+    body: Option<Bytes>,
+    permit: OwnedSemaphorePermit,
+) -> Result<Response, Failure> {
+    let source = &endpoint.source;
+    // These routes would show the account itself.
+    let credential = Credential { is_lent: false, ..request.credential.clone() };
+    let outgoing = forwarded(request, source.url(&request.spelling, request.query.as_deref()));
+    let outgoing = Outgoing { body, ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };
+    // A redirect describes its file.
+    let mut stated = HeaderMap::new();
+    let mut note = |response: &reqwest::Response| {
+        let is_kept = |name: &HeaderName| PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix));
+        for (name, value) in response.headers().iter().filter(|_| response.url().origin() == source.client.url.origin())
+        {
+            if is_kept(name) || (name == LINK && value.to_str().is_ok_and(|link| link.contains("xet-auth"))) {
+                stated.insert(name.clone(), value.clone());
+            }
+        }
+        false
+    };
+    let asked = Instant::now();
+    let response = source.client.send_until(outgoing, &credential, &mut note).await?;
+    note(&response);
+    let as_file = request.path.replacen("/raw/", "/resolve/", 1);
+    let commit = stated.get(COMMIT).and_then(|commit| commit.to_str().ok()).filter(|commit| is_commit(commit));
+    if let (Route::File(place), Some(_)) = (Route::of(&as_file), commit) {
+        Branch::of(source, place).note(commit, &credential, asked).await;
+    }
+    if as_file.contains("/resolve") && response.status().is_success() {
+        Reason::Route.report(endpoint, request);
+    }
+    let next = tree::next_query(response.headers());
+    let mut answer = endpoint.relay(response, None, permit);
+    answer.headers_mut().extend(stated);
+    link_next(&mut answer, request, &request.path, next.as_deref());
+    Ok(answer)
+}

@@ -1,0 +1,103 @@
+//! Takes the hash and size of a file from the tree of its commit, which saves a request. A tree gives no rights: see [`gate`].
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use http::header::{CONTENT_TYPE, ETAG};
+use nydus_host::sync::lock;
+use nydus_rafs::Digest;
+
+use super::route::{Place, is_commit};
+use super::{COMMIT, WHOLE, gate, name, object_of, tree};
+use crate::cache::document::{Document, Head, LOCATOR};
+use crate::origin::Credential;
+use crate::upstream::source::{Source, file_name};
+
+/// The recently used pages of trees, by their keys. A download looks up each file.
+pub(super) type Pages = Mutex<VecDeque<(Digest, Arc<Page>)>>;
+
+pub(super) struct Page {
+    files: HashMap<String, Entry>,
+    next: Option<String>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(super) hash: String,
+    pub(super) size: u64,
+    /// The name of a large file in the hub's storage.
+    pub(super) xet: Option<String>,
+}
+
+impl Entry {
+    /// None if the tree has no usable hash for the file.
+    pub(crate) fn of(hash: &str, size: &str) -> Option<Self> {
+        object_of(hash)?;
+        Some(Self { hash: hash.to_owned(), size: size.parse().ok()?, xet: None })
+    }
+
+    /// Returns the document of the file. It is as old and as public as the caller's grant.
+    pub(crate) fn describe(&self, place: Place<'_>, grant: Document) -> Document {
+        let headers = vec![
+            (COMMIT.to_owned(), place.revision.to_owned()),
+            (ETAG.to_string(), format!("\"{}\"", self.hash)),
+            (CONTENT_TYPE.to_string(), "application/octet-stream".to_owned()),
+            (LOCATOR.to_owned(), place.locator()),
+        ];
+        let object = object_of(&self.hash).map(|object| object.0.0);
+        Document { head: Head { headers, object, size: Some(self.size), ..grant.head }, ..Document::default() }
+    }
+}
+
+/// Returns a page that the hub has sent this node. A masked one has no entries, and the next answer may have some.
+async fn page(source: &Source, key: Digest) -> Option<Arc<Page>> {
+    if let Some((_, page)) = lock(&source.hub.pages).iter().find(|(own, _)| *own == key) {
+        return Some(page.clone());
+    }
+    let document = source.shared.documents.get(key).await.filter(|page| page.status().is_success())?;
+    if tree::is_masked(&document) {
+        return Some(Arc::new(Page { files: HashMap::new(), next: None }));
+    }
+    let mut pages = lock(&source.hub.pages);
+    if pages.front().is_none_or(|(own, _)| *own != key) {
+        let xet = tree::xet_hashes(&document);
+        let entry = |[path, hash, size]: [&str; 3]| {
+            Some((path.to_owned(), Entry { xet: xet.get(hash).map(|it| (*it).to_owned()), ..Entry::of(hash, size)? }))
+        };
+        let files = tree::rows(&document).filter_map(entry).collect();
+        pages.push_front((key, Arc::new(Page { files, next: document.header(tree::NEXT).map(str::to_owned) })));
+        pages.truncate(tree::MAX_DOCUMENTS);
+    }
+    pages.front().map(|(_, page)| page.clone())
+}
+
+/// Looks a file up in the caller's tree, or else in the public one.
+pub(super) async fn find(source: &Source, place: Place<'_>, credential: &Credential) -> Option<Entry> {
+    let route = is_commit(place.revision).then(|| place.root_at(place.revision).api("tree"))?;
+    let mut query = WHOLE.to_owned();
+    for _ in 0..tree::MAX_DOCUMENTS {
+        let name = name(&route, Some(&query));
+        let page = match page(source, source.key(&name, credential)).await {
+            Some(own) => own,
+            None => page(source, source.key(&name, &Credential::default())).await?,
+        };
+        if let Some(entry) = page.files.get(place.path) {
+            return Some(entry.clone());
+        }
+        query = page.next.clone()?;
+    }
+    None
+}
+
+/// Makes and stores the document of a file for a caller that has passed the gate. It replaces `before`.
+pub(crate) async fn describe(
+    source: &Source,
+    place: Place<'_>,
+    credential: &Credential,
+    before: Option<&Document>,
+) -> Option<Document> {
+    let grant = gate::grant(source, place, credential).await?;
+    let document = find(source, place, credential).await?.describe(place, grant);
+    source.shared.documents.keep(source.key(&file_name(&place.locator()), credential), &document, before).await;
+    Some(document)
+}

@@ -1,0 +1,132 @@
+//! Finds where a file is read without asking the hub, whose rate limit counts that request.
+//!
+//! A small file is requested at once. A large one is read by many nodes, so one of them asks for its signed address, and tells the others.
+//! They use it only if it names the file's hash on a CDN to which the hub itself has sent them.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use nydus_host::sync::lock;
+use nydus_rafs::Digest;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::{Object, Peer};
+use url::Url;
+
+use super::listed::{self, Entry};
+use super::route::Route;
+use super::{ERROR_CODE, GATED, WHOLE, gate, object_of, tree};
+use crate::cluster::PeerRoute;
+use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, Origin};
+use crate::settings::source::Kind;
+use crate::upstream::source::Source;
+use crate::upstream::source::reading::FileRead;
+
+/// The object, then its origin. The answer is a URL.
+pub(crate) const LOCATE: PeerRoute = PeerRoute::LOCATE;
+
+/// For the peer's answer, which includes the hub's.
+const TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CDNS: usize = 64;
+
+/// The places to which the hub has redirected this node.
+#[derive(Default)]
+pub(super) struct Cdns(Mutex<HashSet<(url::Origin, String)>>);
+
+impl Cdns {
+    /// The first folder may be a bucket, on a host that has those of others too.
+    fn place(url: &Url) -> (url::Origin, String) {
+        let (folder, _) = url.path().trim_start_matches('/').split_once('/').unwrap_or_default();
+        (url.origin(), folder.to_owned())
+    }
+
+    pub(super) fn note(&self, url: &Url) {
+        let mut places = lock(&self.0);
+        if places.len() >= MAX_CDNS {
+            places.clear();
+        }
+        places.insert(Self::place(url));
+    }
+
+    fn serves(&self, url: &Url, file: &Entry) -> bool {
+        let name = url.path().rsplit('/').next();
+        let is_plain = !url.path().contains(['%', ';']) && url.username().is_empty() && url.password().is_none();
+        is_plain
+            && file.xet.iter().chain([&file.hash]).any(|hash| name == Some(hash))
+            && lock(&self.0).contains(&Self::place(url))
+    }
+}
+
+/// Fails if the hub's gate has just refused the same credential. `size` may be a peer's claim.
+pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> Result<Option<Url>, UpstreamError> {
+    let FileRead { source, credential, .. } = read;
+    let (Kind::HuggingFace, Route::File(place)) = (source.kind, Route::of(read.locator)) else { return Ok(None) };
+    match gate::verdict(source, place, credential).await {
+        Some(refusal) if refusal.header(ERROR_CODE) == Some(GATED) && gate::protects(place.path) => {
+            return Err(read.refused(refusal.status()));
+        }
+        Some(verdict) if !verdict.head.is_refusal => {}
+        _ => return Ok(None),
+    }
+    let shares =
+        size.is_some_and(tree::is_large) && source.caller(credential).is_none() && !source.shared.peers.wants_proof();
+    let asker = source.shared.peers.home(read.object, 0).filter(|_| shares).map(|home| home.peer());
+    Ok(match (listed::find(source, place, credential).await, asker) {
+        (Some(file), _) if object_of(&file.hash) != Some(read.object) => None,
+        (Some(file), _) if file.size <= PIECE => Some(source.url(read.locator, None)),
+        (Some(file), Some(asker)) => ask(read, asker).await.filter(|url| source.hub.cdns.serves(url, &file)),
+        (None, Some(_)) => {
+            // The grant shows that this is not the first file of the commit, so more will follow.
+            source.look_up_later(tree::about(source, place.root_at(place.revision), WHOLE, credential));
+            None
+        }
+        (_, None) => None,
+    })
+}
+
+async fn ask(read: FileRead<'_>, peer: Peer) -> Option<Url> {
+    let origin = Origin::Source { name: &read.source.client.name, locator: read.locator }.to_string();
+    let request = [&read.object.0.0, origin.as_bytes()].concat();
+    let answer = read.source.shared.peers.ask(peer, LOCATE, request.into(), TIMEOUT).await?;
+    std::str::from_utf8(&answer).ok()?.parse().ok()
+}
+
+/// Answers [`LOCATE`] with an address that anyone could get from the hub.
+pub(crate) async fn answer_peer(sources: Arc<[Arc<Source>]>, _: Peer, body: Bytes) -> Option<Bytes> {
+    let (object, origin) = body.split_first_chunk()?;
+    let Origin::Source { name, locator } = Origin::parse(std::str::from_utf8(origin).ok()?) else { return None };
+    let source = sources.iter().find(|source| source.client.name == name && source.kind == Kind::HuggingFace)?;
+    let read = FileRead { source, object: Object(Digest(*object)), locator, credential: &Credential::default() };
+    let target = match read.target() {
+        Some(target) => target,
+        // After a failure the peer asks the hub itself.
+        None => read.locate().await.ok()?,
+    };
+    Some(String::from(target.url).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_can_name_only_the_same_file_on_a_known_cdn() {
+        let cdns = Cdns::default();
+        cdns.note(&"https://cdn.example/bucket/repo/other?Signature=1".parse().unwrap());
+        let file = Entry { hash: "sha".into(), size: 1, xet: Some("xet".into()) };
+        for (url, expected) in [
+            ("https://cdn.example/bucket/repo/sha?Signature=2", true),
+            ("https://cdn.example/bucket/fork/xet", true),
+            ("https://cdn.example/bucket/repo/other?sha", false),
+            ("https://cdn.example/theirs/repo/sha", false),
+            ("https://cdn.example/bucket/..%2Ftheirs/sha", false),
+            ("http://cdn.example/bucket/repo/sha", false),
+            ("https://cdn.example:8443/bucket/repo/sha", false),
+            ("https://elsewhere.example/bucket/repo/sha", false),
+        ] {
+            assert_eq!(cdns.serves(&url.parse().unwrap(), &file), expected, "{url}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Reads ranges of a source's files, for callers and peers.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE};
+use http::{HeaderValue, Method, StatusCode};
+use nydus_host::sync::lock;
+use nydus_rafs::Digest;
+use nydus_scheduler::Object;
+use reqwest::Response;
+use url::Url;
+
+use super::client::Outgoing;
+use super::question::SourceError;
+use super::{Source, file_name, path};
+use crate::origin::error::UpstreamError;
+use crate::origin::{Credential, SHORTENED};
+use crate::upstream::hub::shortcut;
+use crate::upstream::{Call, Remote};
+
+/// Beyond this many targets all are dropped, which costs a request for each file that is being read.
+const MAX_TARGETS: usize = 16_384;
+/// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
+const REPLICA_TRIES: u32 = 10;
+
+/// Where an object is read.
+#[derive(Clone)]
+pub(in crate::upstream) struct Target {
+    pub(super) object: Object,
+    pub(in crate::upstream) url: Url,
+    /// Each response must have it, if the object has no check.
+    pub(super) etag: Option<HeaderValue>,
+}
+
+/// By the key of the file's document. They may be signed, and so stay in memory.
+#[derive(Default)]
+pub(super) struct Targets(Mutex<HashMap<Digest, Target>>);
+
+impl Targets {
+    pub(super) fn set(&self, key: Digest, target: Option<Target>) {
+        let mut targets = lock(&self.0);
+        targets.remove(&key);
+        if targets.len() >= MAX_TARGETS {
+            targets.clear();
+        }
+        targets.extend(target.map(|target| (key, target)));
+    }
+}
+
+/// A file of a source that is being read.
+#[derive(Clone, Copy)]
+pub(in crate::upstream) struct FileRead<'r> {
+    pub(in crate::upstream) source: &'r Arc<Source>,
+    pub(in crate::upstream) object: Object,
+    /// A peer may have named it, so it may be malformed, or that of another object.
+    pub(in crate::upstream) locator: &'r str,
+    pub(in crate::upstream) credential: &'r Credential,
+}
+
+impl FileRead<'_> {
+    fn key(&self) -> Digest {
+        self.source.key(&file_name(self.locator), self.credential)
+    }
+
+    pub(in crate::upstream) fn target(&self) -> Option<Target> {
+        lock(&self.source.targets.0).get(&self.key()).filter(|target| target.object == self.object).cloned()
+    }
+
+    pub(in crate::upstream) fn refused(&self, status: StatusCode) -> UpstreamError {
+        UpstreamError::Refused { by: self.source.client.label(), status, challenges: Vec::new(), body: Bytes::new() }
+    }
+
+    /// Reads only after the source has confirmed that the object is at the locator.
+    async fn open(self, range: &Range<u64>, size: Option<u64>) -> Result<Response, UpstreamError> {
+        if let Some(target) = self.target() {
+            match self.read_at(&target, range).await {
+                // Its signature may have expired.
+                Err(error) if error.is_refusal() => {}
+                outcome => return outcome,
+            }
+        } else if let Some(url) = Box::pin(shortcut::find(self, size)).await? {
+            let target = Target { object: self.object, url, etag: None };
+            match self.read_at(&target, range).await {
+                Err(error) if error.is_refusal() || error.is_invalid() => {}
+                outcome => return outcome.inspect(|_| self.source.targets.set(self.key(), Some(target))),
+            }
+        }
+        self.read_at(&self.locate().await?, range).await
+    }
+
+    /// Asks the source where the object is. A file that has another object by now counts as missing.
+    pub(in crate::upstream) async fn locate(&self) -> Result<Target, UpstreamError> {
+        let source = self.source;
+        let answer = match source.shared.documents.get(self.key()).await {
+            // Peers ask for each group of a private file.
+            Some(refusal) if refusal.head.is_refusal && source.is_fresh(&refusal) => Ok(refusal),
+            before => source.flight(self.key(), source.about_file(self.locator, self.credential), before).await,
+        };
+        let by = source.client.label();
+        match answer {
+            Ok(document) if document.head.is_refusal => Err(self.refused(document.status())),
+            Ok(_) => self.target().ok_or_else(|| self.refused(StatusCode::NOT_FOUND)),
+            Err(SourceError::Answer(document)) => Err(match document.status() {
+                StatusCode::TOO_MANY_REQUESTS => {
+                    let seconds = document.header("retry-after").and_then(|seconds| seconds.parse::<u16>().ok());
+                    let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+                    UpstreamError::Busy { by, retry_after, body: document.body }
+                }
+                status => UpstreamError::Broken { by, status, body: document.body },
+            }),
+            Err(SourceError::Upstream(error)) => Err(UpstreamError::clone(&error)),
+            Err(_) => Err(self.refused(StatusCode::NOT_FOUND)),
+        }
+    }
+
+    async fn read_at(&self, target: &Target, range: &Range<u64>) -> Result<Response, UpstreamError> {
+        let client = &self.source.client;
+        let range = format!("bytes={}-{}", range.start, range.end.saturating_sub(1)).parse().ok();
+        let request =
+            Outgoing::new(Method::GET, target.url.clone()).with(RANGE, range).with(IF_MATCH, target.etag.clone());
+        let mut tries = 1..REPLICA_TRIES;
+        let mut response = loop {
+            let response = client.send(request.clone(), self.credential).await?;
+            // A server may ignore If-Match.
+            let is_other = target.etag.as_ref().is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
+            if !(response.status() == StatusCode::PRECONDITION_FAILED || (response.status().is_success() && is_other)) {
+                break response;
+            }
+            tries.next().ok_or_else(|| self.refused(StatusCode::NOT_FOUND))?;
+        };
+        if !response.status().is_success() {
+            return Err(UpstreamError::of(&client.label(), client.client.refusal(&Method::GET, response).await));
+        }
+        // Unlike a blob, a file may be a web page, or stored with an encoding. Its hash or ETag vouches for it.
+        response.headers_mut().remove(CONTENT_TYPE);
+        response.headers_mut().remove(CONTENT_ENCODING);
+        Ok(response)
+    }
+}
+
+impl Remote for Arc<Source> {
+    /// A file of a source is admitted by its document.
+    fn authorizes_by_reads(&self) -> bool {
+        false
+    }
+
+    fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<Response, UpstreamError>> {
+        async move {
+            let Some((digest, range)) = call.blob.zip(call.range.as_ref()) else {
+                return Err(self.link.invalid("is read only in ranges"));
+            };
+            let anonymous = &Credential::default();
+            let credential = call.credential.unwrap_or(anonymous);
+            let long =
+                credential.spelling.as_deref().filter(|_| call.path.starts_with(SHORTENED)).and_then(path::canonical);
+            let locator = long.as_deref().unwrap_or(call.path);
+            let read = FileRead { source: self, object: Object(digest), locator, credential };
+            if credential.is_reserve {
+                match Box::pin(FileRead { credential: anonymous, ..read }.open(range, call.size)).await {
+                    Err(error) if error.concerns_credential() || matches!(error, UpstreamError::Busy { .. }) => {}
+                    outcome => return outcome,
+                }
+            }
+            read.open(range, call.size).await
+        }
+        .boxed()
+    }
+}
