@@ -36,7 +36,7 @@ step() {
 
 cargo build --release --workspace --bins --locked
 step fault_matrix 1800 cargo test --release --locked -p nydus-tests --test system -- --include-ignored --nocapture fault_matrix:: outages::
-step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored edge_images::large
+step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored edge_images::large signed::large
 step large_model 3600 env ONLY=large_model sh -c 'tests/setup.sh clients && exec "$0"' "$bin/shoal-bench"
 for nodes in 10 100; do
   step "simulator_$nodes" 3600 "$bin/shoal-swarm" --nodes $nodes --seeds 20 --scenario ''

@@ -33,6 +33,8 @@ sources: []
 #      s3Region: ""
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
+# Public keys in PEM. An unconverted image starts lazily on every node if `nydusify index` has signed it with one of them.
+indexKeys: []
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.
 lazyPlainImages: false
 

@@ -8,6 +8,7 @@ pub mod convert;
 pub mod copy;
 pub mod dictionary;
 pub mod fetch;
+pub mod index;
 pub mod layout;
 pub mod location;
 pub mod mount;
@@ -31,6 +32,7 @@ mod layer;
 mod marker;
 mod push;
 mod readback;
+mod referrers;
 mod retry;
 mod spool;
 

@@ -29,6 +29,37 @@ const MIN_STORED: u64 = 512 << 10;
 const MAX_STORED: u64 = 1 << 20;
 const MAX_PLAIN: u64 = 2 << 20;
 
+/// A stream gets one more such size between its points for each so many of its bytes, which keeps them near 1,500.
+const BYTES_PER_WIDTH: u64 = 768 << 20;
+/// One that compresses well has more. After so many they widen with each further group of this size.
+const NARROW_POINTS: usize = 1024;
+const POINTS_PER_WIDTH: usize = 128;
+/// Half of what a chunk table allows a point.
+const MAX_WIDE: u64 = 32 << 20;
+
+/// The distance between points. Each has a window, which a node fetches before its first read, and keeps in memory.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum Spacing {
+    /// Upstream's.
+    #[default]
+    Fixed,
+    /// Wider in a large stream of so many stored bytes.
+    ForSize(u64),
+}
+
+impl Spacing {
+    /// Returns the stored and the plain bytes after which the point with this number ends.
+    pub(crate) fn of_point(self, number: usize) -> (u64, u64) {
+        let width = match self {
+            Self::Fixed => 1,
+            Self::ForSize(size) => {
+                (size / BYTES_PER_WIDTH).max(1 + (number.saturating_sub(NARROW_POINTS) / POINTS_PER_WIDTH) as u64)
+            }
+        };
+        ((width * MAX_STORED / 2).min(MAX_WIDE), (width * MAX_PLAIN).min(MAX_WIDE))
+    }
+}
+
 /// A deflate block boundary.
 #[derive(Debug, Clone, Default)]
 struct Boundary {
@@ -80,6 +111,7 @@ pub(crate) struct Indexer<R> {
     chunk: Option<(u64, u64)>,
     open: Option<OpenPoint>,
     points: Vec<Arc<Container>>,
+    spacing: Spacing,
 }
 
 fn bad(why: &'static str) -> io::Error {
@@ -106,7 +138,12 @@ impl<R: Read> Indexer<R> {
             chunk: None,
             open: None,
             points: Vec::new(),
+            spacing: Spacing::Fixed,
         }
+    }
+
+    pub(crate) fn with(self, spacing: Spacing) -> Self {
+        Self { spacing, ..self }
     }
 
     /// Begins a chunk of at most `size` bytes at the next plain byte.
@@ -116,7 +153,8 @@ impl<R: Read> Indexer<R> {
             let stored = self.boundary.stored.saturating_sub(open.from.stored);
             let own = open.stored_end - open.from.stored;
             let another_block = self.boundary.stored != open.from.stored || self.boundary.plain != open.from.plain;
-            let long = stored >= MAX_STORED / 2 || self.plain_at - open.from.plain + size >= MAX_PLAIN;
+            let (most_stored, most_plain) = self.spacing.of_point(self.points.len());
+            let long = stored >= most_stored || self.plain_at - open.from.plain + size >= most_plain;
             let sparse = stored > 2 * own && own > MIN_STORED;
             if !another_block || !(long || sparse) {
                 return;

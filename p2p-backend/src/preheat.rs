@@ -135,7 +135,8 @@ impl Preheater {
         report: &Shown,
     ) -> Result<Report, Error> {
         caller.platform = asked.platform.as_deref().map(Platform::parse).transpose()?;
-        let listing = self.lister.resolve(&asked.url, &mut caller).await?;
+        let named = self.lister.resolve(&asked.url, &mut caller).await?;
+        let listing = self.lister.with_signed_indexes(&named, &caller).await;
         if let Address::Put { .. } = listing.address {
             return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
         }
@@ -180,7 +181,7 @@ impl Preheater {
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
         let mut report = lock(report).clone();
         if listing.shape == (Shape::Layers { bootstrap: None }) {
-            report.plain_blobs = listing.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
+            report.plain_blobs = named.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
         }
         let complete = report.complete();
         let url = &report.url;

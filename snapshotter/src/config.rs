@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nydus_host::input;
 use nydus_host::text::from_toml;
+use nydus_registry::signed_index::PublicKey;
 use toml::Table;
 
 use crate::api::server::SocketOwner;
@@ -328,6 +329,7 @@ impl Config {
             event_node: (keys.flag("kubernetes.events") == Some(true)).then(|| node_name(&keys)).transpose()?,
         };
         let plain = plain::Options {
+            index_keys: index_keys(&keys, cli.config.as_deref())?,
             cluster_index: keys.flag("experimental.enable_cluster_index").unwrap_or(false),
             index_detect: keys.flag("experimental.enable_index_detect").unwrap_or(false),
             referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
@@ -405,6 +407,14 @@ fn parse_level(text: &str) -> Option<tracing::Level> {
         "fatal" | "panic" => Some(tracing::Level::ERROR),
         other => other.parse().ok(),
     }
+}
+
+/// Reads the files of `image.index_keys`. A relative path begins at the folder of `config`.
+fn index_keys(keys: &Keys, config: Option<&Path>) -> Result<Vec<PublicKey>, ConfigError> {
+    const KEY: &str = "image.index_keys";
+    let folder = config.and_then(Path::parent).unwrap_or(Path::new(""));
+    let files: Result<Vec<_>, _> = keys.texts(KEY).map(|file| PublicKey::read_all(&folder.join(file))).collect();
+    Ok(files.map_err(|error| value(KEY, error.to_string()))?.concat())
 }
 
 /// Checks the mount helper's path, which containerd joins to the source with `#`, and `mount.fuse` hands to a shell.

@@ -5,7 +5,7 @@
 //! documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
+//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,signed,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
 //!   `large_model` ([`models::large`]) runs only if it is named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
@@ -80,13 +80,14 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 22] = [
+    const PARTS: [&str; 23] = [
         "starts",
         "updates",
         "rebuilt",
         "six",
         "preheat",
         "plain",
+        "signed",
         "bulk",
         "cloud",
         "cold",
@@ -161,7 +162,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     let parts: Vec<&str> = parts
         .into_iter()
-        .filter(|part| ["starts", "rebuilt", "six", "plain", "cold", "warm", "conversion"].contains(part))
+        .filter(|part| ["starts", "rebuilt", "six", "plain", "signed", "cold", "warm", "conversion"].contains(part))
         .collect();
     if parts.is_empty() {
         return Ok(());
@@ -174,6 +175,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
             "rebuilt" => updates::python::run(&fixture).await?,
             "six" => six_starts::run(&fixture).await?,
             "plain" => plain::run(&fixture).await?,
+            "signed" => plain::signed::run(&fixture).await?,
             "cold" => cold::run(&fixture).await?,
             "warm" => warm::run(&fixture).await?,
             _ => conversion::run(&fixture)?,

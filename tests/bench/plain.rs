@@ -2,6 +2,8 @@
 //!
 //! The registry's link has 200 Mbit/s and 20 ms, and each node takes 200 Mbit/s from its peers.
 
+pub(crate) mod signed;
+
 use std::path::Path;
 use std::time::Instant;
 
@@ -20,13 +22,12 @@ const ROWS: [&str; 4] = [
 ];
 const CROWD: usize = 8;
 
-async fn cluster(fixture: &Fixture, dir: &Path, size: usize) -> Result<Vec<(Node, Runner)>> {
+async fn cluster(fixture: &Fixture, setup: &Setup, dir: &Path, size: usize) -> Result<Vec<(Node, Runner)>> {
     let (mut nodes, mut seeds, rate) = (Vec::new(), Vec::new(), LINK.bits_per_second / 8);
     for number in 0..size {
         let member = SwarmSettings { upload_rate: rate, download_rate: rate, ..SwarmSettings::new(dir, &seeds)? };
         seeds.push(member.listen.clone());
-        let experimental = vec!["enable_cluster_index"];
-        let setup = Setup { member: Some(member), shares_content: true, experimental, ..fixture.setup() };
+        let setup = Setup { member: Some(member), shares_content: true, ..setup.clone() };
         let node = Node::start(&dir.join(number.to_string()), &setup)?;
         let runner = fixture.runner(&node.containerd, "nydus").await?;
         nodes.push((node, runner));
@@ -52,12 +53,13 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     let manifest: serde_json::Value = serde_json::from_slice(&manifest.bytes)?;
     let layers = manifest["layers"].as_array().map_or(&[][..], Vec::as_slice);
     let (mut rows, mut indexing, mut indexes): ([[Series; 2]; 4], Series, u64) = Default::default();
+    let setup = Setup { experimental: vec!["enable_cluster_index"], ..fixture.setup() };
     for round in 0..fixture.rounds {
         let dir = fixture.dir(&format!("plain-{round}"))?;
         let containerd = fixture.setup().plain_containerd(&dir.join("overlayfs"))?;
         start(&fixture.runner(&containerd, "overlayfs").await?, &image, workload, &mut rows[0]).await?;
         drop(containerd);
-        for (number, (node, runner)) in cluster(fixture, &dir, 3).await?.iter_mut().enumerate() {
+        for (number, (node, runner)) in cluster(fixture, &setup, &dir, 3).await?.iter_mut().enumerate() {
             let (log, profiles) = (node.dir.join("snapshotter.log"), node.dir.join("cache/profiles"));
             start(runner, &image, workload, &mut rows[number + 1]).await?;
             let (text, ended) = (|| std::fs::read_to_string(&log).unwrap_or_default(), Instant::now());
@@ -83,7 +85,7 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     }
     println!("\nThe indexes have {:.1} MB, and are ready {indexing} s after the first start.", indexes as f64 / 1e6);
 
-    let nodes = cluster(fixture, &fixture.dir("plain-crowd")?, CROWD).await?;
+    let nodes = cluster(fixture, &setup, &fixture.dir("plain-crowd")?, CROWD).await?;
     let (before, runtime) = (fixture.throttle.traffic(), tokio::runtime::Handle::current());
     std::thread::scope(|scope| {
         let pulls: Vec<_> =

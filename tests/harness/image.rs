@@ -6,6 +6,7 @@ pub mod estargz;
 pub mod indexed;
 pub mod oracle;
 pub mod rawtar;
+pub mod signed;
 pub mod smoke;
 pub mod tree;
 pub mod upstream;

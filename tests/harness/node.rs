@@ -68,6 +68,8 @@ pub struct Setup {
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
     pub experimental: Vec<&'static str>,
+    /// The snapshotter's `image.index_keys`.
+    pub index_keys: Vec<PathBuf>,
     /// The snapshotter's `metrics.address`.
     pub metrics: Option<String>,
     /// Log level of the snapshotter and nydusd.
@@ -111,6 +113,7 @@ impl Setup {
             only_hosts: false,
             shares_content: false,
             experimental: Vec::new(),
+            index_keys: Vec::new(),
             metrics: None,
             log_level: "debug",
             idle_indexing: true,
@@ -234,6 +237,7 @@ impl Node {
             sections += &format!("[remote.mirrors_config]\ndir = {:?}\n", dir.join("hosts"));
         }
         sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
+        sections.extend(setup.index_keys.first().map(|_| format!("[image]\nindex_keys = {:?}\n", setup.index_keys)));
         sections.extend(setup.experimental.first().map(|_| "[experimental]\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
         std::fs::write(

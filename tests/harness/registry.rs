@@ -48,8 +48,17 @@ impl Registry {
 
     /// Deletes the blobs that no manifest lists.
     pub fn collect_garbage(&self) -> Result<()> {
+        self.collect(&[])
+    }
+
+    /// The same, after deleting the manifests without a tag.
+    pub fn collect_untagged(&self) -> Result<()> {
+        self.collect(&["--delete-untagged"])
+    }
+
+    fn collect(&self, flags: &[&str]) -> Result<()> {
         let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
-        run(command.arg("garbage-collect").arg(self.dir.join("registry.yml"))).map(drop)
+        run(command.arg("garbage-collect").args(flags).arg(self.dir.join("registry.yml"))).map(drop)
     }
 
     fn start_at(dir: &Path, port: u16) -> Result<Self> {

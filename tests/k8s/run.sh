@@ -16,7 +16,7 @@ source tests/k8s/scenes.sh
 source tests/k8s/delivery.sh
 source tests/k8s/layouts.sh
 
-all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain preheat rotation
+all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain signed preheat rotation
   providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall
   rendered stale_hook dns_down strict_cluster read_only released kind regenerated regenerated_mirror flags_only one_unit one_unit_upgrade
   fallback templates wiped)

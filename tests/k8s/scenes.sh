@@ -507,6 +507,24 @@ scene_plain() {
   chart
 }
 
+# A private, unconverted image is lazy on the first node, with a pull secret and one value.
+scene_signed() {
+  local name=signed$RANDOM node
+  chart; app $name:1 32
+  nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
+  cp "$K8S_STATE/ca.crt" ca.crt
+  page guides/signed-indexes 'Make a key, and give it to your nodes' 1; rolled_out
+  APP=$private/$name page guides/signed-indexes 'Index images on a schedule' 1
+  kubectl create secret docker-registry $name --from-file=.dockerconfigjson=config.json
+  for node in n1 n2; do
+    once $node "$private/$name:1" "imagePullSecrets: [{name: $name}]"
+    says "read lazily.*$name.*its signed index" on $node 'journalctl -u nydus-snapshotter'
+  done
+  says 'loads lazily' on n1 "shoal-node doctor $private/$name:1"
+  kubectl delete job/index-now cronjob/index secret/index secret/$name
+  chart
+}
+
 scene_preheat() {
   local name=warm$RANDOM tag
   app $name:1 32; app $name:2 16

@@ -1,9 +1,10 @@
-//! Plain images: shared from containerd's content store, lazy by the cluster's index, and lazy by a Nydus image beside them.
+//! Plain images: shared from containerd's content store, lazy by a signed index or the cluster's, and lazy by a Nydus image beside them.
 
 mod detect;
 mod equivalents;
 mod index;
 mod sharing;
+mod signed;
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;

@@ -88,6 +88,9 @@ mirror:
   {{- if .Values.mirror.lendHosts }}
   lend_hosts: true
   {{- end }}
+{{- if .Values.indexKeys }}
+image: {index_keys: [index-keys.pem]}
+{{- end }}
 {{- if .Values.lazyPlainImages }}
 experimental: {enable_cluster_index: true}
 {{- end }}
@@ -162,6 +165,9 @@ snapshotter:
     config.toml: {{ mergeOverwrite (include "shoal.snapshotterConfig" . | fromYaml) .Values.snapshotter.config | toJson }}
     config.json: {{ mergeOverwrite (include "shoal.nydusdConfig" . | fromYaml) .Values.snapshotter.nydusdConfig | toJson }}
     registry-ca.crt: {{ include "shoal.authorities" . | toJson }}
+    {{- with .Values.indexKeys }}
+    index-keys.pem: {{ join "\n" . | toJson }}
+    {{- end }}
     # Only what `nydusctl cache` and `shoal-node doctor` need to know of the mirror's pod.
     nydus-p2p.toml:
       data_dir: {{ include "shoal.mirrorDirectory" . }}/data

@@ -5,6 +5,7 @@
 
 mod check;
 mod format;
+pub(crate) mod published;
 #[cfg(test)]
 mod tests;
 

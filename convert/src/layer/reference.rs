@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read};
+use std::ops::Range;
 use std::sync::Arc;
 
 use nydus_rafs::blob::format::features;
@@ -17,9 +18,9 @@ use super::{Layer, LayerBuilder, Rules};
 pub use crate::compat::reference::*;
 use crate::hashing::Hashing;
 use crate::layer::BodyId;
-use crate::pack::{BodyDigest, fold};
+use crate::pack::{BodyDigest, PackError, fold};
 use crate::tar::{Archive, Entry, Global, TarError};
-use crate::zran::Indexer;
+use crate::zran::{Indexer, Spacing};
 
 /// The alignment of plain offsets.
 pub(crate) const PAGE: u64 = 4096;
@@ -75,6 +76,8 @@ pub struct IndexedLayer {
 enum Stream<R> {
     Gzip(Box<Indexer<R>>),
     Plain(R),
+    /// Only for chunks that are stored elsewhere.
+    Zstd(Box<zstd::Decoder<'static, BufReader<R>>>),
 }
 
 impl<R: Read> Read for Stream<R> {
@@ -82,13 +85,15 @@ impl<R: Read> Read for Stream<R> {
         match self {
             Self::Gzip(indexer) => indexer.read(into),
             Self::Plain(input) => input.read(into),
+            Self::Zstd(decoder) => decoder.read(into),
         }
     }
 }
 
 /// Indexes a gzip stream or tar, reading it to its end.
 pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLayer, ReferenceError> {
-    let ((layer, bodies), reference, tar) = scan(input, chunk_size, |scanner| scanner.layer(rules, true))?;
+    let ((layer, bodies), reference, tar) =
+        scan(input, chunk_size, Reading::default(), |scanner| scanner.layer(rules, true))?;
     Ok(IndexedLayer { layer, bodies, reference, tar })
 }
 
@@ -100,33 +105,56 @@ pub(crate) struct Step {
     pub(crate) chunks: Vec<u32>,
 }
 
-/// Like [`read`], but returns the entries instead of their tree.
-pub(crate) fn list(input: impl Read, chunk_size: u32) -> Result<(Vec<Step>, Reference, Digest), ReferenceError> {
-    scan(input, chunk_size, Scanner::steps)
+/// Stores a chunk outside its layer, and returns how and where.
+pub(crate) type ChunkStore<'s> = &'s mut dyn FnMut(&[u8]) -> io::Result<(Codec, Range<u64>)>;
+
+/// How a layer is read.
+#[derive(Default)]
+pub(crate) struct Reading<'s> {
+    /// None: as its first bytes say.
+    pub(crate) compression: Option<LayerCompression>,
+    pub(crate) spacing: Spacing,
+    /// Gets each distinct chunk.
+    pub(crate) store: Option<ChunkStore<'s>>,
 }
 
-fn scan<R: Read, T>(
+/// Like [`read`], but returns the entries instead of their tree.
+pub(crate) fn list(
+    input: impl Read,
+    chunk_size: u32,
+    reading: Reading<'_>,
+) -> Result<(Vec<Step>, Reference, Digest), ReferenceError> {
+    scan(input, chunk_size, reading, Scanner::steps)
+}
+
+fn scan<'s, R: Read, T>(
     input: R,
     chunk_size: u32,
-    entries: impl FnOnce(&mut Scanner<BufReader<Hashing<R>>>) -> Result<T, ReferenceError>,
+    Reading { compression, spacing, store }: Reading<'s>,
+    entries: impl FnOnce(&mut Scanner<'s, BufReader<Hashing<R>>>) -> Result<T, ReferenceError>,
 ) -> Result<(T, Reference, Digest), ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
-    let (stream, compressor) = match LayerCompression::of(start) {
-        LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input))), Compressor::Gzip),
+    let (stream, compressor) = match compression.unwrap_or(LayerCompression::of(start)) {
+        LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input).with(spacing))), Compressor::Gzip),
         LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
+        LayerCompression::Zstd if store.is_some() => {
+            let decoder = zstd::Decoder::new(input).map_err(|source| TarError::Read { at: 0, source })?;
+            (Stream::Zstd(decoder.into()), Compressor::Zstd)
+        }
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
-    let mut scanner = Scanner::new(stream, chunk_size);
+    let mut scanner = Scanner { store, ..Scanner::new(stream, chunk_size) };
     let entries = entries(&mut scanner)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
     let (input, points) = match stream {
         Stream::Gzip(indexer) => indexer.finish(),
         Stream::Plain(input) => (input, Vec::new()),
+        Stream::Zstd(decoder) => (decoder.finish().into_inner(), Vec::new()),
     };
     let (id, stored_size) = finish(input)?;
     let algorithm = Algorithm::Sha256;
@@ -175,7 +203,8 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLa
     Ok(RawLayer { layer, info, chunks })
 }
 
-struct Scanner<R> {
+struct Scanner<'s, R> {
+    store: Option<ChunkStore<'s>>,
     archive: Archive<Hashing<Stream<R>>>,
     chunk_size: u32,
     chunks: Vec<Chunk>,
@@ -184,10 +213,18 @@ struct Scanner<R> {
     bodies: Vec<BodyDigest>,
 }
 
-impl<R: Read> Scanner<R> {
+impl<R: Read> Scanner<'_, R> {
     fn new(stream: Stream<R>, chunk_size: u32) -> Self {
         let archive = Archive::new(Hashing::new(stream));
-        Self { archive, chunk_size, chunks: Vec::new(), plain_size: 0, by_digest: HashMap::new(), bodies: Vec::new() }
+        Self {
+            store: None,
+            archive,
+            chunk_size,
+            chunks: Vec::new(),
+            plain_size: 0,
+            by_digest: HashMap::new(),
+            bodies: Vec::new(),
+        }
     }
 
     /// Reads all entries. With `hashed`, chunks are hashed and deduplicated.
@@ -225,7 +262,7 @@ impl<R: Read> Scanner<R> {
         loop {
             let (entry, mut chunks) = (self.archive.next_entry()?, Vec::new());
             if let Some(entry) = entry.as_ref().filter(|entry| LayerBuilder::wants_body(entry)) {
-                if !self.archive.is_whole() {
+                if !self.archive.is_whole() && self.store.is_none() {
                     return Err(ReferenceError::Sparse(entry.name()));
                 }
                 for start in (0..entry.size).step_by(self.chunk_size as usize) {
@@ -243,14 +280,17 @@ impl<R: Read> Scanner<R> {
 
     fn chunk(&mut self, len: u64, body: BodyId) -> Result<ChunkIndex, ReferenceError> {
         let position = self.archive.position();
-        if let Stream::Gzip(indexer) = self.archive.input_mut().inner_mut() {
+        let seeks = self.store.is_none();
+        if let Stream::Gzip(indexer) = self.archive.input_mut().inner_mut()
+            && seeks
+        {
             indexer.begin_chunk(u64::from(self.chunk_size));
         }
         let mut plain = vec![0; usize::try_from(len).expect("at most 8 MiB")];
         self.archive.read_body_exact(&mut plain)?;
-        let (codec, stored) = match self.archive.input_mut().inner_mut() {
-            Stream::Gzip(indexer) => indexer.end_chunk(),
-            Stream::Plain(_) => (Codec::Plain, position..position + len),
+        let in_layer = match self.archive.input_mut().inner_mut() {
+            Stream::Gzip(indexer) if seeks => indexer.end_chunk(),
+            _ => (Codec::Plain, position..position + len),
         };
         let digest = Algorithm::Sha256.digest(&plain);
         let folded = &mut self.bodies[body.0];
@@ -258,6 +298,11 @@ impl<R: Read> Scanner<R> {
         if let Some(&index) = self.by_digest.get(&digest) {
             return Ok(index);
         }
+        let (codec, stored) = match &mut self.store {
+            Some(store) => store(&plain)
+                .map_err(|source| StreamError::Pack(PackError::Write { chunk: self.chunks.len(), source }))?,
+            None => in_layer,
+        };
         let (start, crc32) = (self.plain_size, Some(crc32c::crc32c(&plain)));
         self.plain_size = (start + len).next_multiple_of(PAGE);
         let index = self.push(Chunk {

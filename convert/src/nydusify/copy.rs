@@ -3,7 +3,7 @@
 //! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
 //! original layer is copied together with it. An index of which all platforms are wanted is copied byte for byte, with all its entries.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
@@ -19,6 +19,7 @@ use super::location::{Location, LocationError};
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
+use super::referrers::{Copier, Repository};
 use super::store::Blobs;
 use crate::oci::{Descriptor, Index, names};
 
@@ -53,6 +54,38 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
 
 /// Like [`copy`]. The blobs of Nydus images are read from `store`, and become layers.
 pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
+    let (source, copied) = copy_image(request, store, progress).await?;
+    if request.origin.to_string() != request.destination.to_string() {
+        for digest in BTreeSet::from([&source, &copied.digest]) {
+            name_attachments(&request.origin, digest, "--referrers copies those whose subject keeps its digest").await;
+        }
+    }
+    Ok(copied.digest)
+}
+
+/// Like [`copy_from`] between two registries, with the signatures and other referrers of each manifest that keeps its digest.
+pub async fn copy_with_referrers(
+    request: &Request,
+    store: Option<&Bucket>,
+    progress: &Progress,
+) -> anyhow::Result<String> {
+    let Request { origin, work_dir, .. } = request;
+    Repository::of(origin).and(Repository::of(&request.destination)).context("--referrers")?;
+    let (source, copied) = copy_image(request, store, progress).await?;
+    let destination = &Destination::new(request.destination.clone(), request.target.clone(), origin);
+    Copier { origin, destination, work_dir, progress }.copy_below(copied.clone()).await?;
+    if source != copied.digest {
+        name_attachments(origin, &source, "the copy has another digest, which --all-platforms avoids").await;
+    }
+    Ok(copied.digest)
+}
+
+/// Returns the digest of the source, and what was tagged.
+async fn copy_image(
+    request: &Request,
+    store: Option<&Bucket>,
+    progress: &Progress,
+) -> anyhow::Result<(String, Descriptor)> {
     let Request { origin, source, work_dir, .. } = request;
     let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
@@ -87,14 +120,11 @@ pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Pro
         }
     };
     destination.tag(&media_type, &bytes).await?;
-    if origin.to_string() != request.destination.to_string() {
-        name_attachments(origin, &root.digest).await;
-    }
-    Ok(Descriptor::of(&media_type, &bytes).digest)
+    Ok((root.digest, Descriptor::of(&media_type, &bytes)))
 }
 
 /// Copies everything that a manifest or index refers to.
-async fn contents(
+pub(super) async fn contents(
     origin: &Location,
     destination: &Destination,
     root: &Document,
@@ -174,7 +204,7 @@ pub(super) fn omissions(index: Option<&Index>, kept: &[Descriptor]) -> Option<St
 }
 
 /// Logs the signatures and other artifacts that refer to the source, which are no part of it.
-async fn name_attachments(origin: &Location, digest: &str) {
+async fn name_attachments(origin: &Location, digest: &str, advice: &str) {
     let Location::Repository { client, name } = origin else { return };
     // The tag under which cosign stores signatures.
     let tag = format!("{}.sig", digest.replace(':', "-"));
@@ -183,7 +213,7 @@ async fn name_attachments(origin: &Location, digest: &str) {
             let referrers = referrers.manifests().iter().map(|entry| entry.digest().to_string());
             let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
             if !omitted.is_empty() {
-                tracing::warn!("signatures and referrers of the source are left out: {}", omitted.join(", "));
+                tracing::warn!("signatures and referrers of the source are left out: {}; {advice}", omitted.join(", "));
             }
         }
         Err(error) => {

@@ -18,7 +18,7 @@ use super::location::{Location, blocking};
 use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
 use super::spool::{Tail, stream_range};
 use super::store::{Blobs, Store};
-use crate::oci::{Descriptor, Index, Manifest, names};
+use crate::oci::{Annotations, Descriptor, Index, names};
 
 /// The target of a push.
 #[derive(Debug, Clone)]
@@ -39,6 +39,16 @@ pub(super) struct Destination {
 pub(super) struct EarlyUpload {
     upload: Upload,
     sent: Result<(), RegistryError>,
+}
+
+/// What a list of referrers repeats of a manifest or index.
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Referrer {
+    subject: Option<Descriptor>,
+    artifact_type: Option<String>,
+    config: Option<Descriptor>,
+    annotations: Option<Annotations>,
 }
 
 impl Destination {
@@ -357,7 +367,7 @@ impl Destination {
 
     /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the fallback tag.
     pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<()> {
-        let manifest: Manifest = serde_json::from_slice(bytes).context("reading the new manifest")?;
+        let manifest: Referrer = serde_json::from_slice(bytes).context("reading the new manifest")?;
         let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
             return Ok(());
         };
@@ -376,9 +386,16 @@ impl Destination {
             return Ok(());
         }
         descriptor.platform = None;
-        descriptor.artifact_type = Some(manifest.config.media_type);
-        descriptor.annotations = manifest.annotations;
+        descriptor.artifact_type =
+            manifest.artifact_type.filter(|kind| !kind.is_empty()).or(manifest.config.map(|it| it.media_type));
+        descriptor.annotations = manifest.annotations.unwrap_or_default();
         index.media_type = names::OCI_INDEX.to_owned();
+        // A registry refuses a list with an entry that was deleted.
+        for entry in std::mem::take(&mut index.manifests) {
+            let found =
+                with_retry("checking a referrer", async || Ok(client.has_manifest(name, &entry.digest).await?));
+            index.manifests.extend(found.await?.map(|_| entry.clone()));
+        }
         index.manifests.push(descriptor);
         let index = Bytes::from(serde_json::to_vec(&index).context("writing the list of referrers")?);
         self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index).await

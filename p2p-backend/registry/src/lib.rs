@@ -22,6 +22,8 @@ pub mod overview;
 pub mod registry;
 pub mod route;
 #[doc(hidden)]
+pub mod signed_index;
+#[doc(hidden)]
 pub mod store;
 
 #[doc(hidden)]

@@ -13,6 +13,7 @@ use nydus_host::text;
 use nydus_rafs::Algorithm;
 use nydus_registry::image::{self, Descriptor, Manifest};
 use nydus_registry::registry::MAX_MANIFEST;
+use nydus_registry::signed_index;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 
@@ -30,6 +31,8 @@ use crate::upstream::REGISTRY;
 pub(crate) const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 /// Image indexes above a manifest.
 const MAX_NESTING: usize = 8;
+/// Artifacts with signed layer indexes of one image.
+const MAX_SIGNED: usize = 4;
 const IMAGE_CONFIGS: [&str; 3] = [
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
@@ -145,7 +148,43 @@ impl Artifacts {
         revision: &str,
         caller: &Caller,
     ) -> Result<Bytes, Error> {
-        let path = format!("/v2/{repository}/manifests/{revision}");
+        self.document(registry, repository, &format!("manifests/{revision}"), caller).await
+    }
+
+    /// Returns the blobs of the signed layer indexes of an image, whichever keys they have.
+    pub(super) async fn signed_indexes(
+        &self,
+        registry: &str,
+        repo: &str,
+        digest: &str,
+        caller: &Caller,
+    ) -> Result<Vec<File>, Error> {
+        let listed = match self.document(registry, repo, &format!("referrers/{digest}"), caller).await {
+            // Registries without the referrers API refuse it in many ways.
+            Err(_) => self.manifest(registry, repo, &digest.replace(':', "-"), caller).await,
+            listed => listed,
+        };
+        let mut artifacts = match listed {
+            Err(Error::Missing(_)) => Vec::new(),
+            listed => read_manifest(&listed?)?.manifests,
+        };
+        artifacts.retain(|entry| entry.artifact_type == signed_index::ARTIFACT_TYPE);
+        let mut files = Vec::new();
+        for artifact in artifacts.into_iter().rev().take(MAX_SIGNED) {
+            match self.list_artifact(registry, repo, &format!("sha256:{}", object_of(&artifact)?.0), caller).await {
+                Err(Error::Missing(_)) => {}
+                listing => {
+                    let listing = listing?;
+                    self.reader.admit_all(&listing, caller).await?;
+                    files.extend(listing.files);
+                }
+            }
+        }
+        Ok(files)
+    }
+
+    async fn document(&self, registry: &str, repository: &str, route: &str, caller: &Caller) -> Result<Bytes, Error> {
+        let path = format!("/v2/{repository}/{route}");
         let mut request = http::Request::get(&path).header(REGISTRY, registry).header(ACCEPT, &ANY_MANIFEST);
         if let Some(authorization) =
             self.logins.log_in(registry, repository, &path, caller.credential.authorization.as_ref()).await?

@@ -218,6 +218,23 @@ impl Lister {
         Ok(listing)
     }
 
+    /// Adds what a node reads of a plain image that has signed layer indexes. The image is of use without that.
+    pub(crate) async fn with_signed_indexes(&self, image: &Arc<Listing>, caller: &Caller) -> Arc<Listing> {
+        let (Address::Artifact { registry, repository, revision }, Shape::Layers { bootstrap: None }) =
+            (&image.address, image.shape)
+        else {
+            return image.clone();
+        };
+        let signed = Box::pin(self.artifacts.signed_indexes(registry, repository, revision, caller)).await;
+        let joined = signed.and_then(|signed| {
+            let all: HashMap<String, File> =
+                signed.into_iter().chain(image.files.clone()).map(|it| (it.path.clone(), it)).collect();
+            Listing::new(image.address.clone(), &image.name, image.shape, all.into_values().collect())
+        });
+        let warn = |error: &Error| tracing::warn!(url = image.url(), %error, "signed layer indexes are left out");
+        joined.inspect_err(warn).map_or_else(|_| image.clone(), Arc::new)
+    }
+
     /// Gets the documents with which a model loads during an outage, and returns their keys.
     pub(crate) async fn prepare_for_outage(&self, listing: &Listing, caller: &Caller) -> Result<Vec<Digest>, Error> {
         let Some(snapshot) = &listing.snapshot else { return Ok(Vec::new()) };

@@ -96,6 +96,16 @@ async fn referrers_use_api_or_tag_and_filter() {
         assert_eq!(client.referrers("r", &subject, None).await.unwrap().manifests().len(), 2);
         assert_eq!(client.referrers("r", &subject, Some("application/a")).await.unwrap().manifests().len(), 1);
     }
+    let paged = Server::start(move |seen: &Seen| {
+        let page = Reply::new(200).body(index.clone());
+        if format!("{seen:?}").contains("last=2") {
+            page
+        } else {
+            page.header("link", "</v2/r/referrers/any?last=2>; rel=\"next\"")
+        }
+    })
+    .await;
+    assert_eq!(paged.client().referrers("r", &subject, None).await.unwrap().manifests().len(), 4);
     let registry = Server::start(|_| Reply::new(404)).await;
     assert!(registry.client().referrers("r", &subject, None).await.unwrap().manifests().is_empty());
     let registry = Server::start(|_| Reply::new(503)).await;

@@ -9,6 +9,7 @@ enum Type {
     Bool,
     Int,
     Text,
+    Texts,
     /// A number, or a string such as `10%`.
     Amount,
 }
@@ -23,7 +24,7 @@ enum Support {
 }
 
 use Support::{Ignored, Rejected, Supported};
-use Type::{Amount, Bool, Int, Text};
+use Type::{Amount, Bool, Int, Text, Texts};
 
 const UNSUPPORTED: &str = "it is not supported yet and has no effect";
 const ROTATION: &str = "this log is not rotated by the program: use logrotate or log_to_stdout";
@@ -96,6 +97,7 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("cache_manager.disable", Bool, Ignored("upstream ignores it too")),
     ("cache_manager.gc_period", Text, Ignored("upstream ignores it too")),
     ("cache_manager.cache_dir", Text, Supported),
+    ("image.index_keys", Texts, Supported),
     ("image.public_key_file", Text, Ignored(UNSUPPORTED)),
     ("image.validate_signature", Bool, Rejected("signatures of bootstraps are not checked yet: set it to false")),
     ("experimental.enable_stargz", Bool, Supported),
@@ -129,6 +131,11 @@ impl Keys {
     pub(super) fn text(&self, path: &str) -> Option<&str> {
         // As upstream, treat an empty string as unset.
         self.value(path)?.as_str().filter(|text| !text.is_empty())
+    }
+
+    pub(super) fn texts(&self, path: &str) -> impl Iterator<Item = &str> {
+        let all = self.value(path).and_then(Value::as_array).into_iter().flatten();
+        all.filter_map(Value::as_str).filter(|text| !text.is_empty())
     }
 
     pub(super) fn flag(&self, path: &str) -> Option<bool> {
@@ -185,6 +192,7 @@ impl Type {
             Bool => "true or false",
             Int => "a number",
             Text => "a quoted string",
+            Texts => "a list of quoted strings in brackets",
             Amount => "a number or a quoted string",
         }
     }
@@ -195,6 +203,7 @@ fn has_type(wanted: Type, value: &Value) -> bool {
         Bool => value.is_bool(),
         Int => value.is_integer(),
         Text => value.is_str(),
+        Texts => value.as_array().is_some_and(|all| all.iter().all(Value::is_str)),
         Amount => value.is_integer() || value.is_str(),
     }
 }

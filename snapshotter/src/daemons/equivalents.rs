@@ -22,6 +22,7 @@ struct SkippedLayer {
     digest: String,
     size: u64,
     claim: Option<IgnoredAny>,
+    chunks: Option<String>,
 }
 
 impl Inner {
@@ -44,7 +45,8 @@ impl Inner {
             };
             let layers = self.skipped_layers(snapshot.id)?;
             is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
-            for (position, SkippedLayer { digest, size, .. }) in (0..=top).zip(layers) {
+            for (position, SkippedLayer { digest, size, chunks, .. }) in (0..=top).zip(layers) {
+                digests[position].extend(chunks);
                 listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
             }
         }

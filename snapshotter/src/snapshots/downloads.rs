@@ -215,14 +215,19 @@ pub(crate) fn downloaded_usage(layout: &Layout, record: &Record) -> Result<Usage
 }
 
 async fn fetch(route: &Route, blob: &BlobId, path: &Path) -> anyhow::Result<()> {
-    let is_intact = copy(route, blob, Avoid::Nothing, path).await? || copy(route, blob, Avoid::Mirrors, path).await?;
+    fetch_sized(route, blob, route.size(blob).await?, path).await
+}
+
+/// Writes a blob to `path`, and fails unless it has its digest.
+pub(super) async fn fetch_sized(route: &Route, blob: &BlobId, size: u64, path: &Path) -> anyhow::Result<()> {
+    let is_intact =
+        copy(route, blob, size, Avoid::Nothing, path).await? || copy(route, blob, size, Avoid::Mirrors, path).await?;
     ensure!(is_intact, "{} has sent a damaged copy of blob {blob}", route.place());
     Ok(())
 }
 
 /// Writes a blob to `path`, and returns whether it has its digest.
-async fn copy(route: &Route, blob: &BlobId, avoid: Avoid, path: &Path) -> anyhow::Result<bool> {
-    let size = route.size(blob).await?;
+async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path) -> anyhow::Result<bool> {
     let file = File::create(path).map_err(SnapshotError::io("creating", path))?;
     let mut file = BufWriter::with_capacity(WRITE, tokio::fs::File::from_std(file));
     let mut hasher = Sha256::default();

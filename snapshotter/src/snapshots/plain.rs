@@ -6,6 +6,7 @@
 //! | file | job |
 //! | --- | --- |
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
+//! | `signed` | stages it from the indexes that its publisher has signed |
 //! | `cluster` | stages it from the indexes that other nodes have built |
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
 //! | `stack` | the files of a skipped layer, and its bootstrap if another image ends or goes on there |
@@ -28,6 +29,7 @@ pub(crate) mod mirror;
 mod proof;
 mod reason;
 pub(crate) mod sharing;
+mod signed;
 mod stack;
 
 use std::collections::HashMap;
@@ -40,6 +42,7 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Reference;
+use nydus_registry::signed_index::PublicKey;
 use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::estargz::Indexer;
@@ -62,8 +65,9 @@ const UNREACHABLE: Duration = Duration::from_secs(300);
 /// A pull without a call for this long has ended.
 const ABANDONED: Duration = Duration::from_secs(600);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Options {
+    pub(crate) index_keys: Vec<PublicKey>,
     pub(crate) cluster_index: bool,
     pub(crate) index_detect: bool,
     pub(crate) referrer_detect: bool,
@@ -156,7 +160,7 @@ impl PlainImages {
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
         let what =
             if is_on_lazy { "the upper layers of an image are unpacked" } else { "a plain image is not read lazily" };
-        if matches!(reason, NotLazy::Failed(_)) {
+        if matches!(reason, NotLazy::Failed(_) | NotLazy::BadSignature(_)) {
             tracing::warn!(%image, reason = reason.to_string(), "{what}");
         } else {
             tracing::info!(%image, reason = reason.to_string(), "{what}");
@@ -230,13 +234,21 @@ impl PlainImages {
             }
             NotLazy::from(error)
         };
-        let (source, staged) = match self.stage_detected(pulled, labels, image, parent).await.map_err(reason) {
-            Ok(Some(staged)) => ("its Nydus image", staged),
-            detected => {
-                let indexed = self.stage_indexed(pulled, labels, image).await.map_err(reason);
-                ("the cluster's index", indexed.map_err(|reason| detected.err().unwrap_or(reason))?)
-            }
-        };
+        let (source, staged) = async {
+            let unsigned = match Box::pin(signed::stage(self, pulled, labels, parent)).await {
+                Ok(staged) => return Ok(("its signed index", staged)),
+                Err(error) => reason(error),
+            };
+            let undetected = match self.stage_detected(pulled, labels, image, parent).await {
+                Ok(Some(staged)) => return Ok(("its Nydus image", staged)),
+                detected => detected.err().map(reason),
+            };
+            let indexed = self.stage_indexed(pulled, labels, image).await.map_err(reason);
+            indexed
+                .map(|staged| ("the cluster's index", staged))
+                .map_err(|last| unsigned.or(undetected.unwrap_or(last)))
+        }
+        .await?;
         let layers = staged.count - pulled.position;
         tracing::info!(image = image.to_string(), source, layers, took = ?began.elapsed(), "layers of a plain image are read lazily");
         Ok(staged)

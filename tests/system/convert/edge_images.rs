@@ -13,6 +13,7 @@ use nydus_backend::registry::Client;
 use nydus_test_support::registry::MockRegistry;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
+use nydus_tests::image::signed::{self, Key};
 use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::{Containerd, Options};
@@ -63,6 +64,7 @@ struct Fixture {
     registry: Registry,
     unvalidated: MockRegistry,
     client: Client,
+    key: Key,
     /// The Unix time before the first image was unpacked.
     started: i64,
     /// Dropped last, because stopping the others needs its files.
@@ -136,7 +138,8 @@ impl Fixture {
         let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
         let client = image::client(&registry.host)?;
         let started = i64::try_from(std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs())?;
-        Ok(Some(Self { scratch, registry, unvalidated, containerd, client, started }))
+        let key = Key::generate(&scratch.dir("key")?)?;
+        Ok(Some(Self { key, scratch, registry, unvalidated, containerd, client, started }))
     }
 
     async fn check_case(&self, case: &Case) -> Result<()> {
@@ -160,12 +163,16 @@ impl Fixture {
         match (case.verdict, oracle, converted) {
             (Verdict::Same, Ok(want), Ok(())) => {
                 self.compare(&Converted::pull(&self.client, &repo, "nydus", &dir).await?, &dir, &want)?;
+                self.compare_signed(case, &repo, &dir, &want).await?;
                 self.compare_indexed(case, &repo, &dir.join("indexed"), &want).await.context("by the cluster's index")
             }
             (Verdict::Refused(why), Err(_), Err(error)) => {
                 let message = format!("{error:#}");
                 ensure!(message.contains(why), "expected `{why}` in nydusify's error: {message}");
                 ensure!(!tagged, "the target has its tag though the conversion failed");
+                let signed = matches!(case.source, Source::Pushed(_))
+                    .then(|| tokio::task::block_in_place(|| self.key.index(&source)));
+                ensure!(signed.is_none_or(|signed| signed.is_err()), "it was indexed and signed");
                 Ok(())
             }
             (Verdict::Tolerated, Err(_), Ok(())) => {
@@ -202,6 +209,20 @@ impl Fixture {
         convert.args(["--log-level", "warn", "convert", "--source", source]);
         convert.arg("--target").arg(format!("{}/{repo}:nydus", self.registry.host));
         run(convert.arg("--work-dir").arg(dir.join("work")).args(case.arguments)).map(drop)
+    }
+
+    async fn compare_signed(&self, case: &Case, repo: &str, dir: &Path, want: &Table) -> Result<()> {
+        if !matches!(&case.source, Source::Pushed(image) if image.len() > 0) {
+            return Ok(());
+        }
+        signed::push_as_zstd(&self.client, repo, "oci").await?;
+        for tag in ["oci", "zstd"] {
+            tokio::task::block_in_place(|| self.key.index(&format!("{}/{repo}:{tag}", self.registry.host)))?;
+            let dir = &dir.join(tag);
+            self.compare(&signed::pull(&self.client, repo, tag, dir).await?, dir, want)
+                .with_context(|| format!("by the signed index of `{tag}`"))?;
+        }
+        Ok(())
     }
 
     async fn compare_indexed(&self, case: &Case, repo: &str, dir: &Path, want: &Table) -> Result<()> {

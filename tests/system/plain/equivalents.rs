@@ -17,7 +17,7 @@ fn delete(site: &Site, repository: &str, layer: &Layer) -> Result<()> {
     delete_blob(site, repository, &format!("sha256:{}", digest(layer)))
 }
 
-fn delete_blob(site: &Site, repository: &str, digest: &str) -> Result<()> {
+pub(super) fn delete_blob(site: &Site, repository: &str, digest: &str) -> Result<()> {
     let url = format!("http://{}/v2/{repository}/blobs/{digest}", site.registry.host);
     run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url])).map(drop)
 }
@@ -36,7 +36,7 @@ fn bypass_mirror(site: &Site, node: &Node) -> Result<()> {
 }
 
 /// Starts a container, and returns the path of its file `/data`.
-fn start(node: &Node, image: &str) -> Result<String> {
+pub(super) fn start(node: &Node, image: &str) -> Result<String> {
     let tasks = || run(node.containerd.ctr().args(["-n", "k8s.io", "tasks", "ls"]));
     let before = tasks()?;
     detach(node, image, "sleep 600")?;
@@ -46,12 +46,12 @@ fn start(node: &Node, image: &str) -> Result<String> {
     Ok(format!("/proc/{pid}/root/data"))
 }
 
-fn read(node: &Node, path: &str) -> Result<Vec<u8>> {
+pub(super) fn read(node: &Node, path: &str) -> Result<Vec<u8>> {
     tokio::task::block_in_place(|| std::fs::read(path))
         .with_context(|| format!("{}\n{}", node.snapshotter.log(), node.nydusd_log()))
 }
 
-fn shell() -> Result<Layer> {
+pub(super) fn shell() -> Result<Layer> {
     Layer::stored(&smoke::tars()?[0])
 }
 

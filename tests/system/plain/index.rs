@@ -34,7 +34,7 @@ pub(super) async fn pull_lazily(node: &Node, image: &str, top: &Layer) -> Result
     Ok(())
 }
 
-fn is_on_erofs(node: &Node) -> Result<bool> {
+pub(super) fn is_on_erofs(node: &Node) -> Result<bool> {
     Ok(std::fs::read_to_string("/proc/mounts")?.contains(&format!("{}/snap/erofs/", node.dir.display())))
 }
 

@@ -23,6 +23,9 @@ pub(crate) struct Copy {
     insecure: Insecure,
     #[command(flatten)]
     platforms: Platforms,
+    /// Also copy the signatures, layer indexes and other referrers of each manifest that keeps its digest
+    #[arg(long)]
+    referrers: bool,
     /// Directory for temporary files; made and removed again if it does not exist
     #[arg(long, env = "WORK_DIR", default_value = "./tmp")]
     work_dir: PathBuf,
@@ -65,7 +68,12 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
-    let copied = copy::copy_from(&request, flags.source_backend.bucket()?.as_ref(), progress).await;
+    let store = flags.source_backend.bucket()?;
+    let copied = if flags.referrers {
+        copy::copy_with_referrers(&request, store.as_ref(), progress).await
+    } else {
+        copy::copy_from(&request, store.as_ref(), progress).await
+    };
     let digest = copied
         .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("copying {} to {}", flags.source, flags.target))?;

@@ -9,6 +9,7 @@ mod convert;
 mod copy;
 mod endpoint;
 mod flags;
+mod index;
 mod mount;
 mod optimize;
 
@@ -56,6 +57,8 @@ struct Cli {
 enum Command {
     /// Convert an image in a registry or archive to a RAFS image
     Convert(Box<convert::Convert>),
+    /// Attach signed layer indexes to an image, so that it starts lazily without a change
+    Index(Box<index::Index>),
     /// Check an image, and compare it with another
     Check(Box<check::Check>),
     /// Mount a RAFS image until interrupted
@@ -149,6 +152,7 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
+        Command::Index(flags) => runtime.block_on(index::run(&flags, progress)),
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),

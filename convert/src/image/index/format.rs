@@ -2,6 +2,9 @@
 //!
 //! Nodes accuse each other when their [`Contents`] of a layer differ. So whatever changes those needs a new version, here and in the key
 //! of the mirror's documents.
+//!
+//! `shoalix2` is for chunks without seek points, and only in signed artifacts. A [`Holder`] follows the same index, and a chunk is one zstd
+//! frame if it is stored shorter than it is.
 
 use std::io::{Read, Write as _};
 use std::path::Path;
@@ -15,10 +18,12 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
 use serde::{Deserialize, Serialize};
 
-use crate::layer::reference::{self, PAGE, Step};
+use crate::layer::reference::{self, PAGE, Reading, Step};
 use crate::layer::{BodyId, Layer, LayerBuilder, Rules};
+use crate::zran::Spacing;
 
 const MAGIC: &[u8; 8] = b"shoalix1";
+const MAGIC_WITH_HOLDER: &[u8; 8] = b"shoalix2";
 const CHUNK_SIZE: u32 = 1 << 20;
 /// Stored and plain bytes between two seek points, all of which a read may have to fetch and inflate.
 const MAX_SPAN: (u32, u32) = (8 << 20, 64 << 20);
@@ -31,7 +36,21 @@ pub(super) struct Index {
     /// Where each chunk is. Wrong places give read errors, never wrong bytes.
     places: Vec<Place>,
     points: Vec<SeekPoint>,
+    /// None for a gzip layer.
+    #[serde(skip)]
+    pub(super) holder: Option<Holder>,
 }
+
+/// The blob that has the chunks: an uncompressed layer itself, or one of recompressed chunks.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) digest: [u8; 32],
+    pub(super) size: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("its gzip blocks are too long to seek in, as those of zlib-ng at level 1; compress it at a higher level")]
+pub(super) struct LongBlocks;
 
 /// What a container can see.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,14 +97,22 @@ mod window {
 }
 
 impl Index {
+    /// Returns the index that nodes build for each other.
     pub(super) fn of_layer(layer: impl Read) -> anyhow::Result<Self> {
-        let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE)?;
-        ensure!(reference.compressor == Compressor::Gzip, "it is not compressed with gzip");
+        let index = Self::of_any_layer(layer, Reading::default())?;
+        ensure!(index.holder.is_none(), "it is not compressed with gzip");
+        Ok(index)
+    }
+
+    /// If `reading` stores the chunks, the caller has to set their holder.
+    pub(super) fn of_any_layer(layer: impl Read, reading: Reading<'_>) -> anyhow::Result<Self> {
+        let spacing = reading.spacing;
+        let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE, reading)?;
         let (mut chunks, mut places, mut points) = (Vec::new(), Vec::new(), Vec::new());
         for chunk in &reference.chunks {
-            let (Codec::Zran { context, offset }, Some(digest)) = (chunk.codec, chunk.digest) else {
-                bail!("a chunk has no seek point");
-            };
+            let digest = chunk.digest.context("a chunk has no digest")?;
+            let (context, offset) =
+                if let Codec::Zran { context, offset } = chunk.codec { (context, offset) } else { (0, 0) };
             let (stored_at, stored_size) = (chunk.stored.start, (chunk.stored.end - chunk.stored.start).try_into()?);
             chunks.push((chunk.plain_len().try_into()?, digest.0, chunk.crc32));
             places.push(Place { stored_at, stored_size, point: context, offset });
@@ -93,26 +120,35 @@ impl Index {
         for point in reference.points {
             let Container::Point(point) = Arc::unwrap_or_clone(point) else { bail!("a chunk has no seek point") };
             let Point { stored, plain_at, plain_size, dictionary: window, byte, bits } = point;
-            let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
+            let widened = spacing.of_point(points.len()).0 - Spacing::Fixed.of_point(0).0;
             ensure!(
-                stored_size <= MAX_SPAN.0 && plain_size <= MAX_SPAN.1,
-                "its gzip blocks are too long to seek in, as those of zlib-ng at level 1; compress it at a higher level"
+                stored.end - stored.start <= u64::from(MAX_SPAN.0) + widened && plain_size <= MAX_SPAN.1,
+                LongBlocks
             );
+            let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
             points.push(SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window });
         }
         let (layer, size) = (reference.id.as_str().parse::<Digest>()?.0, reference.stored_size);
-        Ok(Self { contents: Contents { layer, size, diff_id: tar.0, steps, chunks }, places, points })
+        let holder = (reference.compressor != Compressor::Gzip).then_some(Holder { digest: layer, size });
+        Ok(Self { contents: Contents { layer, size, diff_id: tar.0, steps, chunks }, places, points, holder })
     }
 
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = input::read_stream(zstd::Decoder::new(input::open(path)?.0)?, MAX_SIZE)?;
+        if let Some(rest) = bytes.strip_prefix(MAGIC_WITH_HOLDER) {
+            let (index, holder) = postcard::from_bytes(rest)?;
+            return Ok(Self { holder: Some(holder), ..index });
+        }
         Ok(postcard::from_bytes(bytes.strip_prefix(MAGIC).context("it is no index of this version")?)?)
     }
 
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
         let mut file = zstd::Encoder::new(super::create(path)?, 9)?;
-        file.write_all(MAGIC)?;
+        file.write_all(if self.holder.is_some() { MAGIC_WITH_HOLDER } else { MAGIC })?;
         file.write_all(&postcard::to_allocvec(self)?)?;
+        if let Some(holder) = &self.holder {
+            file.write_all(&postcard::to_allocvec(holder)?)?;
+        }
         Ok(file.finish().map(drop)?)
     }
 
@@ -134,7 +170,8 @@ impl Index {
 
     /// Returns the layer's tree, whose files refer to blob 0, and that blob.
     pub(super) fn unpack(self, rules: Rules) -> anyhow::Result<(Layer, Reference)> {
-        let Self { contents: Contents { layer, size, steps, chunks, .. }, places, points } = self;
+        let Self { contents: Contents { layer, size, steps, chunks, .. }, places, points, holder } = self;
+        let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
         let (mut builder, mut bodies) = (LayerBuilder::new(rules), (0..).map(BodyId));
         for Step { globals, entry, chunks: numbers } in steps {
             builder.apply_globals(globals)?;
@@ -163,7 +200,11 @@ impl Index {
                 index: ChunkIndex(index),
                 plain,
                 stored: place.stored_at..place.stored_at + u64::from(place.stored_size),
-                codec: Codec::Zran { context: place.point, offset: place.offset },
+                codec: match holder {
+                    None => Codec::Zran { context: place.point, offset: place.offset },
+                    Some(_) if place.stored_size < length => Codec::Zstd,
+                    Some(_) => Codec::Plain,
+                },
                 encrypted: false,
                 algorithm: Algorithm::Sha256,
                 digest: Some(Digest(digest)),
@@ -176,9 +217,9 @@ impl Index {
             Arc::new(Container::Point(Point { stored, plain_at, plain_size, dictionary: window, byte, bits }))
         };
         let reference = Reference {
-            id: Digest(layer).into(),
+            id: Digest(blob).into(),
             stored_size: size,
-            compressor: Compressor::Gzip,
+            compressor: if holder.is_some() { Compressor::Zstd } else { Compressor::Gzip },
             algorithm: Algorithm::Sha256,
             chunks: (0..).zip(chunks.into_iter().zip(places)).map(chunk).collect(),
             points: points.into_iter().map(point).collect(),

@@ -1,7 +1,9 @@
 use std::io::Write as _;
 
 use super::*;
+use crate::layer::reference::Reading;
 use crate::tar::builder::{TarBuilder, item};
+use crate::zran::Spacing;
 
 fn gzip(tar: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
@@ -86,6 +88,19 @@ fn one_long_block_is_refused() {
     encoder.write_all(&TarBuilder::of([item("file", b'0').body(Vec::from_iter(words))])).unwrap();
     let error = Index::of_layer(&encoder.finish().unwrap()[..]).unwrap_err();
     assert!(error.to_string().contains("too long to seek in"), "{error}");
+}
+
+#[test]
+fn large_layer_has_wider_points_and_the_same_contents() {
+    let bytes = Vec::from_iter((0..3_000_000_u64).flat_map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()));
+    let layer = gzip(&TarBuilder::of([item("file", b'0').body(bytes)]));
+    let [small, large] = [layer.len() as u64, 10 << 30].map(|size| {
+        Index::of_any_layer(&layer[..], Reading { spacing: Spacing::ForSize(size), ..Reading::default() }).unwrap()
+    });
+    assert!(small.says_the_same(&large));
+    let points = [Index::of_layer(&layer[..]).unwrap(), small, large]
+        .map(|index| index.unpack(Rules::Lowest).unwrap().1.points.len());
+    assert_eq!(points, [23, 23, 4]);
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub struct Claim {
     /// Of the index.
     pub sha256: String,
     pub size: u64,
-    /// None if this node has built it.
+    /// None if this node has built it, or trusts the key of its publisher.
     pub signer: Option<String>,
     /// This node's mirror has all of it.
     pub is_held: bool,

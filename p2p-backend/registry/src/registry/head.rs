@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LINK, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 /// Set by a mirror that reads the requested bytes before the rest of their pieces.
@@ -191,6 +191,14 @@ pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     }
 }
 
+/// Returns the query of the link to the next page.
+pub fn next_query(headers: &HeaderMap) -> Option<String> {
+    let links = headers.get_all(LINK).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split('<'));
+    let mut links = links.filter_map(|link| link.split_once('>'));
+    let (url, _) = links.find(|(_, parameters)| parameters.replace(['"', ' '], "").contains("rel=next"))?;
+    Some(url.split_once('?')?.1.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -256,6 +264,12 @@ mod tests {
         let longest = parse_ranges(&format_ranges(many)).unwrap();
         assert_eq!((longest.len(), longest[0].start), (MAX_RANGES, 744 * 2000));
         assert_eq!(["1", "5-4", "4-9,0-1", "0-18446744073709551615"].map(parse_ranges), [None, None, None, None]);
+    }
+
+    #[test]
+    fn only_query_of_next_link_is_taken() {
+        let link = r#"<https://h/p?cursor=0>; rel="prev", <https://other/q?a=1,2&cursor=x%3D>; rel="next""#;
+        assert_eq!(next_query(&HeaderMap::from_iter([(LINK, link.parse().unwrap())])).unwrap(), "a=1,2&cursor=x%3D");
     }
 
     #[test]

@@ -45,6 +45,11 @@ impl Manifest {
     }
 }
 
+const MAX_REFERRERS: usize = 10_000;
+
+/// Referrers, and the query of their next page.
+type Page = (ImageIndex, Option<String>);
+
 impl Client {
     /// Fetches a manifest or index by tag or digest. Fails if it does not match the digest or exceeds [`MAX_MANIFEST`].
     pub async fn manifest(&self, repository: &str, target: &str) -> Result<Manifest, RegistryError> {
@@ -110,24 +115,22 @@ impl Client {
         if let Some(kind) = artifact_type {
             url.query_pairs_mut().append_pair("artifactType", kind);
         }
-        let mut call = Call::new(Method::GET, url, repository, self.access());
-        call.headers.insert(ACCEPT, HeaderValue::from_static("application/vnd.oci.image.index.v1+json"));
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
-        let index = if response.status() == StatusCode::OK {
-            let url = loggable(response.url());
-            let bytes = self.document(&url, response).await?;
-            // Some hosts answer every unknown path with a web page and 200.
-            serde_json::from_slice::<ImageIndex>(&bytes).ok()
-        } else if matches!(response.status().as_u16(), 400 | 404 | 405 | 501) {
-            None
-        } else {
-            return Err(self.refusal(&call.method, response).await);
+        let (mut index, mut next) = match self.referrers_page(repository, url.clone()).await? {
+            Some(page) => page,
+            None => (self.referrers_by_tag(repository, digest).await?, None),
         };
-        let mut index = match index {
-            Some(index) => index,
-            None => self.referrers_by_tag(repository, digest).await?,
-        };
+        let mut all = index.manifests().clone();
+        while let Some(query) = next {
+            url.set_query(Some(&query));
+            let page = self.referrers_page(repository, url.clone()).await?;
+            let is_sound =
+                |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.manifests().is_empty());
+            let reason = format!("with a broken page, or more than {MAX_REFERRERS} referrers");
+            let page = page.filter(is_sound).ok_or_else(|| RegistryError::Form { url: loggable(&url), reason })?;
+            all.extend_from_slice(page.0.manifests());
+            next = page.1;
+        }
+        index.set_manifests(all);
         if let Some(kind) = artifact_type {
             // The filter is optional for registries.
             let kept = index.manifests().iter().filter(|entry| match entry.artifact_type() {
@@ -138,6 +141,23 @@ impl Client {
             index.set_manifests(kept);
         }
         Ok(index)
+    }
+
+    /// None if the registry lacks the referrers API.
+    async fn referrers_page(&self, repository: &str, url: url::Url) -> Result<Option<Page>, RegistryError> {
+        let mut call = Call::new(Method::GET, url, repository, self.access());
+        call.headers.insert(ACCEPT, HeaderValue::from_static("application/vnd.oci.image.index.v1+json"));
+        let response = self.call(&call).await?;
+        let response = self.follow(&call, response).await?;
+        match response.status().as_u16() {
+            200 => {}
+            400 | 404 | 405 | 406 | 501 => return Ok(None),
+            _ => return Err(self.refusal(&call.method, response).await),
+        }
+        let next = super::head::next_query(response.headers());
+        let bytes = self.document(&loggable(response.url()), response).await?;
+        // Some hosts answer every unknown path with a web page and 200.
+        Ok(serde_json::from_slice(&bytes).ok().map(|index| (index, next)))
     }
 
     async fn referrers_by_tag(&self, repository: &str, digest: &str) -> Result<ImageIndex, RegistryError> {

@@ -4,6 +4,7 @@ use oci_spec::image::ImageIndex;
 
 use super::{Avoid, Route};
 use crate::registry::{Client, Manifest, RegistryError};
+use crate::signed_index::ARTIFACT_TYPE;
 
 impl Route {
     /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
@@ -18,6 +19,15 @@ impl Route {
     pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
         self.first_answer(true, |client, repository| async move { client.referrers(&repository, digest, None).await })
             .await
+    }
+
+    /// Returns the artifacts with signed layer indexes of `digest`. Their signatures prove them, so any host may answer.
+    #[doc(hidden)]
+    pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
+        self.first_answer(false, |client, repository| async move {
+            client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await
+        })
+        .await
     }
 
     /// With `needs_trust`, no digest proves the answer.

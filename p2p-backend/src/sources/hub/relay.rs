@@ -6,6 +6,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, LINK};
 use http::{HeaderMap, HeaderName};
+use nydus_registry::registry::head::next_query;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::link_next;
@@ -14,9 +15,9 @@ use crate::sources::endpoint::{Endpoint, forwarded};
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
 use crate::sources::uncached::Reason;
+use crate::upstream::hub::COMMIT;
 use crate::upstream::hub::branches::Branch;
 use crate::upstream::hub::route::{Route, is_commit};
-use crate::upstream::hub::{COMMIT, tree};
 use crate::upstream::source::client::Outgoing;
 
 /// Clients read a bucket only with Xet, and turn to it too if they have a tree from the hub itself in their cache.
@@ -61,7 +62,7 @@ pub(super) async fn answer(
     if as_file.contains("/resolve") && response.status().is_success() {
         Reason::Route.report(endpoint, request);
     }
-    let next = tree::next_query(response.headers());
+    let next = next_query(response.headers());
     let mut answer = endpoint.relay(response, None, permit);
     answer.headers_mut().extend(stated);
     link_next(&mut answer, request, &request.path, next.as_deref());

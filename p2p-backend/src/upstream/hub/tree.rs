@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use http::header::LINK;
-use http::{HeaderMap, Method};
+use http::Method;
+use nydus_registry::registry::head::next_query;
 use nydus_scheduler::grid::{GROUP, PIECE};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
@@ -154,14 +154,6 @@ pub(crate) fn is_masked(document: &Document) -> bool {
     document.header(MASKED).is_some()
 }
 
-/// Returns the query of the link to the next page.
-pub(crate) fn next_query(headers: &HeaderMap) -> Option<String> {
-    let links = headers.get_all(LINK).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split('<'));
-    let mut links = links.filter_map(|link| link.split_once('>'));
-    let (url, _) = links.find(|(_, parameters)| parameters.replace(['"', ' '], "").contains("rel=next"))?;
-    Some(url.split_once('?')?.1.to_owned())
-}
-
 /// Returns the listing of a directory from the whole tree; none if there is no such directory.
 pub(crate) fn listing(tree: &[Document], directory: &str, is_recursive: bool) -> Option<Vec<u8>> {
     let mut listed = Vec::new();
@@ -219,11 +211,5 @@ mod tests {
         };
         let listed = [paths("", false), paths("", true), paths("a%20b", false), paths("a", false)];
         assert_eq!(listed.each_ref().map(Option::as_deref), [Some("c,a b"), Some("a b/w,c"), Some("a b/w"), None]);
-    }
-
-    #[test]
-    fn only_query_of_next_link_is_taken() {
-        let link = r#"<https://h/p?cursor=0>; rel="prev", <https://other/q?a=1,2&cursor=x%3D>; rel="next""#;
-        assert_eq!(next_query(&HeaderMap::from_iter([(LINK, link.parse().unwrap())])).unwrap(), "a=1,2&cursor=x%3D");
     }
 }

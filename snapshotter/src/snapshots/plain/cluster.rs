@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use nydus_control::socket::plain::Claim;
+use nydus_registry::Route;
 use nydus_registry::registry::Reference;
 
 use super::manifest::Pulled;
-use super::stack::{Layer, Staged};
+use super::stack::{Layer, Staged, blobs_of};
 use super::{MIN_REMAINING, Mirror, NotLazy, Options, PlainImages, READ_TIMEOUT, check_readable};
 use crate::labels::Labels;
 
@@ -23,7 +24,7 @@ const MIN_SAVING: u64 = 4;
 
 /// Returns what the cluster knows of the lowest layers. Fails with [`NotLazy`] if no answer could help.
 pub(super) async fn find_claims(
-    options: Options,
+    options: &Options,
     mirror: &Mirror,
     pulled: &Pulled,
     image: &Reference,
@@ -49,7 +50,7 @@ pub(super) fn indexed_layers(pulled: &Pulled, claims: Vec<Option<Claim>>) -> Res
     Err(unindexed.map_or(NotLazy::LargeIndexes, |layer| NotLazy::NoIndex(layer.digest.clone())))
 }
 
-fn claims_of(layers: &[Layer]) -> BTreeMap<&String, &Claim> {
+pub(super) fn claims_of(layers: &[Layer]) -> BTreeMap<&String, &Claim> {
     layers.iter().flat_map(|layer| &layer.claim).map(|claim| (&claim.layer, claim)).collect()
 }
 
@@ -60,7 +61,7 @@ fn transfer_size(layers: &[Layer]) -> u64 {
 
 impl PlainImages {
     pub(super) async fn stage_indexed(&self, pulled: &Pulled, labels: &Labels, image: &Reference) -> Result<Staged> {
-        let mut found = find_claims(self.options, &self.mirror, pulled, image).await?;
+        let mut found = find_claims(&self.options, &self.mirror, pulled, image).await?;
         // The diff IDs give the chain ID that containerd asks for.
         for (claim, layer) in found.iter_mut().zip(&pulled.layers) {
             claim.take_if(|claim| claim.diff_id != layer.diff_id);
@@ -77,12 +78,26 @@ impl PlainImages {
             let fetched = tokio::time::timeout(limit, try_join_all(fetches)).await;
             fetched
                 .with_context(|| format!("its layer indexes have not arrived within {limit:?}"))?
-                .context("fetching a layer index")?;
-            self.merge(&layers, staged.path(), &staged.image()).await
+                .context("fetching a layer index")
+                .map(drop)
         };
-        let blobs = claims.keys().copied().cloned().collect();
-        let check = async { check_readable(&self.route(labels, READ_TIMEOUT).await?, blobs).await };
-        tokio::try_join!(fetch, check)?;
+        self.merge_fetched(&staged, &layers, fetch, self.route(labels, READ_TIMEOUT)).await?;
         staged.sync().await
+    }
+
+    /// Merges the indexes that `fetch` brings into `staged`, and meanwhile makes sure that nydusd can read their data.
+    pub(super) async fn merge_fetched(
+        &self,
+        staged: &Staged,
+        layers: &[Layer],
+        fetch: impl Future<Output = Result<()>>,
+        route: impl Future<Output = Result<Route>>,
+    ) -> Result<()> {
+        let merge = async {
+            fetch.await?;
+            self.merge(layers, staged.path(), &staged.image()).await
+        };
+        let check = async { check_readable(&route.await?, blobs_of(layers)).await };
+        tokio::try_join!(merge, check).map(drop)
     }
 }

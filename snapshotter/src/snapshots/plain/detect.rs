@@ -38,7 +38,7 @@ impl PlainImages {
             return Ok(None);
         }
         let route = self.route(labels, READ_TIMEOUT).await?;
-        let found = tokio::time::timeout(READ_TIMEOUT, find(self.options, &route, pulled, reference)).await;
+        let found = tokio::time::timeout(READ_TIMEOUT, find(&self.options, &route, pulled, reference)).await;
         let Some((layer, index)) = found.context("its registry has not answered in time")?? else { return Ok(None) };
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
@@ -63,7 +63,7 @@ impl PlainImages {
 
 /// Returns the bootstrap layer of the image's Nydus variant, and the digest of the index if that lists it.
 pub(super) async fn find(
-    options: Options,
+    options: &Options,
     route: &Route,
     pulled: &Pulled,
     reference: &Reference,

@@ -71,7 +71,7 @@ impl Pulled {
     pub(super) fn of_manifest(digest: &str, manifest: &Manifest) -> Result<Self> {
         let layer = |layer: &Descriptor| {
             let size = layer.size.context("its manifest lacks the size of a layer")?;
-            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: String::new(), claim: None })
+            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: String::new(), claim: None, chunks: None })
         };
         let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;
         let plain = manifest.layers.iter().take_while(|layer| is_plain(layer)).count();

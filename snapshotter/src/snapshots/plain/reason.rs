@@ -2,7 +2,7 @@
 
 use std::io;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nydus_host::{input, private, text};
 use nydus_registry::Route;
 use nydus_registry::image::Manifest;
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::manifest::{Pulled, hex};
 use super::mirror::Mirror;
-use super::{MIN_REMAINING, check_readable, cluster, detect};
+use super::stack::blobs_of;
+use super::{MIN_REMAINING, check_readable, cluster, detect, signed};
 use crate::config::Settings;
 use crate::layout::Layout;
 
@@ -37,6 +38,14 @@ pub enum NotLazy {
     Failed(String),
     #[error("it is Shoal's own image, which must run without the mirror")]
     OwnImage,
+    #[error("no signed index is attached to it")]
+    Unsigned,
+    #[error("its index is signed with the key {0:?}, which is not in image.index_keys")]
+    OtherKey(String),
+    #[error("the index of its layer sha256:{0} has no valid signature of a key in image.index_keys")]
+    BadSignature(String),
+    #[error("only a pull with its secret can look for a signed index")]
+    Unasked,
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -46,6 +55,15 @@ impl From<anyhow::Error> for NotLazy {
 }
 
 impl NotLazy {
+    /// Chooses between the reason why no signed index has served, and that of the other ways.
+    pub(super) fn or(self, other: Self) -> Self {
+        match (&self, &other) {
+            (_, Self::Off | Self::NotGzip(_)) if self != Self::Off => self,
+            (Self::Off | Self::Unsigned | Self::Small, _) => other,
+            _ => self,
+        }
+    }
+
     /// Keeps the reason in the snapshot of the first unpacked layer, and so for as long as the image. Blocks.
     pub(super) fn save(&self, layout: &Layout, id: u64, manifest: &str) -> Result<()> {
         let path = layout.snapshot(id).join(file_name(manifest)?);
@@ -85,15 +103,32 @@ pub async fn forecast(
     manifest: &Manifest,
 ) -> Result<&'static str, NotLazy> {
     let pulled = Pulled::of_manifest(digest, manifest)?;
+    let by_signature = async {
+        ensure!(!settings.plain.index_keys.is_empty(), NotLazy::Off);
+        let route = route.context(NotLazy::Unasked)?;
+        let layers = signed::find(&settings.plain.index_keys, route, &pulled).await?;
+        let indexes = cluster::claims_of(&layers).into_values().map(|claim| claim.sha256.clone());
+        check_readable(route, indexes.chain(blobs_of(&layers)).collect()).await
+    };
+    let Err(unsigned) = by_signature.await else { return Ok("by its signed layer indexes") };
+    forecast_unsigned(settings, route, image, &pulled).await.map_err(|other| NotLazy::from(unsigned).or(other))
+}
+
+async fn forecast_unsigned(
+    settings: &Settings,
+    route: Option<&Route>,
+    image: &Reference,
+    pulled: &Pulled,
+) -> Result<&'static str, NotLazy> {
     if let Some(route) = route.filter(|_| pulled.plain == pulled.layers.len())
-        && detect::find(settings.plain, route, &pulled, image).await?.is_some()
+        && detect::find(&settings.plain, route, pulled, image).await?.is_some()
     {
         return Ok("by its attached Nydus image");
     }
-    let claims = cluster::find_claims(settings.plain, &Mirror::at(&settings.mirror), &pulled, image).await?;
-    let layers = cluster::indexed_layers(&pulled, claims)?;
+    let claims = cluster::find_claims(&settings.plain, &Mirror::at(&settings.mirror), pulled, image).await?;
+    let layers = cluster::indexed_layers(pulled, claims)?;
     if let Some(route) = route {
-        check_readable(route, layers.into_iter().map(|layer| layer.digest).collect()).await?;
+        check_readable(route, blobs_of(&layers)).await?;
     }
     Ok("by the cluster's layer indexes")
 }

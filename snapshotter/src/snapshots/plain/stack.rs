@@ -8,7 +8,7 @@
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -47,6 +47,17 @@ pub(super) struct Layer {
     pub(super) diff_id: String,
     /// None if the image came with a bootstrap.
     pub(super) claim: Option<Claim>,
+    /// The blob of its recompressed chunks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) chunks: Option<String>,
+}
+
+/// Returns the blobs that nydusd reads for these layers, each once.
+pub(super) fn blobs_of(layers: &[Layer]) -> Vec<String> {
+    BTreeSet::from_iter(layers.iter().map(|layer| layer.chunks.as_ref().unwrap_or(&layer.digest)))
+        .into_iter()
+        .cloned()
+        .collect()
 }
 
 /// The snapshots whose bootstrap is being made or checked.

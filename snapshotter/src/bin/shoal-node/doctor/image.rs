@@ -139,7 +139,9 @@ async fn format(
     };
     match has_lazy_layers(node, manifest).await {
         Ok(true) => {
-            found.note(format!("without them it would not: {reason}"));
+            if reason != NotLazy::Unasked {
+                found.note(format!("without them it would not: {reason}"));
+            }
             return Some("by layers that are lazy on this node already");
         }
         Ok(false) => {}
@@ -147,10 +149,13 @@ async fn format(
         Err(error) => found.note(format!("its layers on this node were not checked: {}", text::report(&*error))),
     }
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
-    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {convert}");
+    let sign = format!("run `nydusify index {image} --key FILE` with a key of image.index_keys");
+    let sign_again = format!("{sign}; a node that has the image must then remove it and pull it again");
+    let or_sign = format!("{sign}, or {convert}");
+    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {or_sign}");
     let text = reason.to_string();
     let (why, fix) = match reason {
-        NotLazy::OwnImage | NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
+        NotLazy::OwnImage | NotLazy::Unasked | NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
             found.notes.insert(0, format!("{image} {verdict}: {reason}"));
             if matches!(reason, NotLazy::NoIndex(_)) {
                 found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
@@ -169,7 +174,8 @@ async fn format(
         }
         NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
         NotLazy::Off => (&*text, &*or_index),
-        NotLazy::NotGzip(_) => (&*text, &*convert),
+        NotLazy::NotGzip(_) => (&*text, &*or_sign),
+        NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
         _ => (&*text, "correct that; an image that the node has is lazy only after you remove it and pull it again"),
     };
     found.problem(format!("{image} {verdict}: {why}"), fix);

@@ -1,0 +1,59 @@
+//! The flags of `nydusify index`.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, anyhow};
+use clap::Args;
+use nydus_convert::nydusify::fetch::PlatformFilter;
+use nydus_convert::nydusify::index::{self, Indexed};
+use nydus_convert::nydusify::progress::Progress;
+use nydus_convert::oci::Platform;
+use nydus_host::space::Size;
+use nydus_registry::registry::Reference;
+use nydus_registry::signed_index::SigningKey;
+
+use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
+
+#[derive(Debug, Args)]
+pub(crate) struct Index {
+    /// Image in a registry, by tag or digest
+    image: Reference,
+    /// Private Ed25519 key, as from `openssl genpkey -algorithm ed25519`
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// Select these platforms of an image index, for example linux/amd64,linux/arm64 [default: all]
+    #[arg(long, value_delimiter = ',')]
+    platform: Vec<Platform>,
+    /// Do not check the certificate of the registry; plain HTTP is tried as well
+    #[arg(long, aliases = ["source-insecure", "target-insecure"])]
+    insecure: bool,
+    /// Use plain HTTP
+    #[arg(long)]
+    plain_http: bool,
+    /// Directory for temporary files; made and removed again if it does not exist
+    #[arg(long, env = "WORK_DIR", default_value = "./tmp")]
+    work_dir: PathBuf,
+}
+
+pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()> {
+    let image = &flags.image;
+    let key = SigningKey::read(&flags.key).context("--key")?;
+    let endpoint = Endpoint { plain_http: flags.plain_http, ..Endpoint::registry(image, flags.insecure) };
+    let location = endpoint.target().await?;
+    let wanted = PlatformFilter::of(flags.platform.is_empty(), &flags.platform);
+    let interrupted = crate::shutdown()?;
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
+    let indexed = tokio::select! {
+        indexed = index::index(image, &location, &wanted, &key, &work_dir.path, progress) => indexed,
+        () = interrupted => Err(anyhow!("interrupted; run the command again")),
+    };
+    let indexed =
+        indexed.map_err(|error| with_auth_hint(error, &[&endpoint])).with_context(|| format!("indexing {image}"))?;
+    for Indexed { platform, tag, layers, indexes, chunks, was_there, .. } in indexed {
+        let state = if was_there { "was indexed already, and is verified" } else { "is indexed and verified" };
+        let chunks = if chunks > 0 { format!(" and {} of recompressed chunks", Size(chunks)) } else { String::new() };
+        let storage = format!("{} of layer indexes{chunks} to its {}", Size(indexes), Size(layers));
+        tracing::info!(platform, key = key.public().id(), tag, "{image} {state}; the artifact adds {storage}");
+    }
+    Ok(())
+}

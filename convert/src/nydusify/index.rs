@@ -1,0 +1,241 @@
+//! `nydusify index`: attaches signed layer indexes to an image, which stays as it is.
+//!
+//! The artifact becomes visible only after its indexes have been read back and merged, as a node does.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_rafs::Digest;
+use nydus_registry::image::Manifest;
+use nydus_registry::registry::Reference;
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, Statement};
+
+use super::download;
+use super::fetch::{self, FetchedManifest, PlatformFilter};
+use super::location::Location;
+use super::progress::{LayerBar, Progress};
+use super::push::Destination;
+use super::referrers::Repository;
+use super::retry::{MAX_ATTEMPTS, retry_delay};
+use super::store::Blobs;
+use crate::image::index::published::{Pass, needs_recompression};
+use crate::image::index::{Source, merge};
+use crate::oci::{Descriptor, names};
+
+/// Layers that are read at once. Each takes a core.
+const CONCURRENCY: usize = 4;
+
+/// The image of one platform, with its artifact.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Indexed {
+    /// Such as `linux/amd64`.
+    pub platform: String,
+    /// The tag of the artifact.
+    pub tag: String,
+    /// Bytes of the image's layers.
+    pub layers: u64,
+    /// Bytes of their indexes.
+    pub indexes: u64,
+    /// Bytes of the recompressed chunks.
+    pub chunks: u64,
+    /// Whether an earlier run has pushed the same artifact.
+    pub was_there: bool,
+}
+
+/// Indexes the `wanted` platforms of an image in a registry. `work_dir` must exist.
+///
+/// # Errors
+///
+/// If the image is damaged or no plain Linux image, or the artifact cannot be pushed and found again.
+pub async fn index(
+    image: &Reference,
+    location: &Location,
+    wanted: &PlatformFilter,
+    key: &SigningKey,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Vec<Indexed>> {
+    let repository = Repository::of(location)?;
+    let destination = Destination::new(location.clone(), image.clone(), location);
+    let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
+    let mut indexed = Vec::new();
+    for found in &found {
+        ensure!(!fetch::is_nydus(found), "it is a Nydus image, which is lazy without a layer index");
+        let config = fetch::config(location, &found.manifest.config).await?;
+        ensure!(
+            config["rootfs"].is_object() || found.manifest.layers.is_empty(),
+            "it is an artifact, and no container image"
+        );
+        let parts = ["os", "architecture", "variant"].into_iter().filter_map(|part| config[part].as_str());
+        let platform = Vec::from_iter(parts).join("/");
+        if config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) || found.manifest.layers.is_empty() {
+            tracing::warn!(platform, "passing over an image that has no layers, or is not for Linux");
+            continue;
+        }
+        let scratch = tempfile::tempdir_in(work_dir)
+            .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
+        let run = Run { repository, destination: &destination, key, scratch: scratch.path(), progress };
+        let diff_ids = fetch::diff_ids(&config, found.manifest.layers.len())?;
+        indexed.push(run.image(found, &diff_ids, platform.clone()).await.with_context(|| format!("for {platform}"))?);
+    }
+    ensure!(!indexed.is_empty(), "it has no image for Linux with layers");
+    Ok(indexed)
+}
+
+fn descriptor(Blob { digest, size }: Blob) -> Descriptor {
+    Descriptor::new("", &format!("sha256:{digest}"), size)
+}
+
+fn sha256(digest: &str) -> anyhow::Result<Digest> {
+    let parsed = digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
+    parsed.with_context(|| format!("unsupported digest {digest:?}: push the image with sha256 digests"))
+}
+
+/// The work on one platform.
+struct Run<'r> {
+    repository: Repository<'r>,
+    destination: &'r Destination,
+    key: &'r SigningKey,
+    scratch: &'r Path,
+    progress: &'r Progress,
+}
+
+impl Run<'_> {
+    fn path(&self, layer: Digest) -> PathBuf {
+        self.scratch.join(layer.to_string())
+    }
+
+    async fn image(&self, found: &FetchedManifest, diff_ids: &[String], platform: String) -> anyhow::Result<Indexed> {
+        let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
+        let tag = signed_index::tag(&subject.digest, &self.key.public().id());
+        let before = self.repository.manifest(&tag).await?.map(|document| document.bytes);
+        // Whatever else has the tag holds no signature, and is replaced.
+        let earlier = &before.as_ref().and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default();
+        let mut seen = HashSet::new();
+        let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
+        let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
+        let mut statements: Vec<Statement> =
+            futures::stream::iter(&distinct).map(layer).buffer_unordered(CONCURRENCY).try_collect().await?;
+        statements.sort_by_key(|statement| statement.layer);
+        self.merge(&found.manifest.layers, diff_ids, &statements).await?;
+
+        let bytes = Bytes::from(signed_index::manifest(&serde_json::to_value(&subject)?, &statements, self.key));
+        let was_there = before.as_ref() == Some(&bytes);
+        // A registry with immutable tags refuses even the same manifest.
+        if !was_there {
+            let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
+            self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
+            self.destination.put(&tag, names::OCI_MANIFEST, &bytes).await?;
+        }
+        self.attach(&subject.digest, &bytes).await?;
+        Ok(Indexed {
+            platform,
+            tag,
+            layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
+            indexes: statements.iter().map(|statement| statement.index.size).sum(),
+            chunks: statements.iter().filter_map(|statement| statement.chunks).map(|chunks| chunks.size).sum(),
+            was_there,
+        })
+    }
+
+    /// Leaves a layer's index in the registry, and the registry's copy in the scratch directory.
+    async fn layer(&self, layer: &Descriptor, earlier: &Manifest) -> anyhow::Result<Statement> {
+        let mut bar = self.progress.layer(&layer.digest, layer.size);
+        if let Some(statement) = Statement::verified(earlier, sha256(&layer.digest)?, &[self.key.public()]) {
+            match self.read_back(&statement).await {
+                Ok(()) => {
+                    bar.end("has a signed index");
+                    return Ok(statement);
+                }
+                Err(error) => tracing::warn!(layer = layer.digest, "its earlier index is built again: {error:#}"),
+            }
+        }
+        bar.set_status("indexing");
+        let mut built = self.build(layer, false, &bar).await;
+        if let Some(why) = built.as_ref().err().and_then(needs_recompression) {
+            bar.end(why);
+            bar = self.progress.layer(&layer.digest, layer.size);
+            built = self.build(layer, true, &bar).await;
+        }
+        let (statement, chunks) = built?;
+        bar.set_status("pushing");
+        let index = File::open(self.path(statement.layer)).context("reading the work directory")?;
+        for (blob, file) in [(statement.index, index)].into_iter().chain(statement.chunks.zip(Some(chunks))) {
+            self.destination.push(&descriptor(blob).digest, blob.size, &Arc::new(file)).await?;
+        }
+        self.read_back(&statement).await?;
+        bar.end(if statement.chunks.is_some() { "indexed and recompressed" } else { "indexed" });
+        Ok(statement)
+    }
+
+    /// Also returns the file of the recompressed chunks.
+    async fn build(&self, layer: &Descriptor, recompresses: bool, bar: &LayerBar) -> anyhow::Result<(Statement, File)> {
+        ensure!(!layer.media_type.ends_with("+encrypted"), "it is encrypted, and an index would show its files");
+        let compression = fetch::declared_compression(&layer.media_type)?;
+        let size = layer.size;
+        let index = self.path(sha256(&layer.digest)?);
+        let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
+        let (sender, input) = download::channel();
+        let fetching = download::fetch(self.destination.location.clone(), layer.clone(), sender, bar.clone());
+        let building = tokio::task::spawn_blocking(move || {
+            Pass { size, compression, recompresses, index: &index, chunks: &chunks }.run(input).map(|it| (it, chunks))
+        });
+        let (fetched, built) = tokio::join!(fetching, building);
+        // A failed download also breaks the tar.
+        fetched.and(built.context("the indexing task failed")?)
+    }
+
+    async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
+        let blobs = Blobs::Beside(self.destination.location.clone());
+        let file = File::create(self.path(statement.layer)).context("writing to the work directory")?;
+        download::to_file(&blobs, &descriptor(statement.index), (file, self.scratch), LayerBar::hidden()).await?;
+        if let Some(Descriptor { digest, size, .. }) = statement.chunks.map(descriptor) {
+            // Only a read reaches the registry's storage.
+            let end = blobs.read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size).await?;
+            ensure!(end[..] == statement.layer.0, "the registry's blob {digest} is damaged; delete it");
+        }
+        Ok(())
+    }
+
+    async fn merge(&self, layers: &[Descriptor], diff_ids: &[String], statements: &[Statement]) -> anyhow::Result<()> {
+        let mut sources = Vec::new();
+        for (listed, stated) in layers.iter().zip(diff_ids) {
+            let layer = sha256(&listed.digest)?;
+            let diff_id = statements.iter().find(|it| it.layer == layer).context("a layer has no index")?.diff_id;
+            ensure!(
+                sha256(stated)? == diff_id,
+                "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so build the image again"
+            );
+            sources.push(Source { layer, diff_id, path: self.path(layer) });
+        }
+        let output = self.scratch.to_owned();
+        tokio::task::spawn_blocking(move || merge(&sources, &output)).await.context("the merging task failed")?
+    }
+
+    /// Returns when a node would find the artifact. Another client may overwrite the list of a registry without the referrers API.
+    async fn attach(&self, subject: &str, bytes: &Bytes) -> anyhow::Result<()> {
+        let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
+        for attempt in 0..MAX_ATTEMPTS {
+            let listed = self.repository.referrers(subject, Some(ARTIFACT_TYPE)).await?;
+            if Candidates::among(&listed, &[self.key.public()]).digests.contains(&artifact.digest)
+                && self.repository.manifest(&artifact.digest).await?.is_some()
+            {
+                return Ok(());
+            }
+            if attempt > 0 {
+                tokio::time::sleep(retry_delay(attempt, None)).await;
+            }
+            self.destination.refer(artifact.clone(), bytes).await?;
+        }
+        bail!(
+            "nodes would not find {} among the referrers of {subject}; delete its other artifacts of the type {ARTIFACT_TYPE}",
+            artifact.digest
+        )
+    }
+}

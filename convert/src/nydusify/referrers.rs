@@ -1,0 +1,141 @@
+//! Reads and copies what is attached to an image: OCI referrers, and the tags under which cosign stores its own.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use nydus_registry::registry::{Client, Manifest as Document};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, ImageIndex};
+use serde_json::Value;
+
+use super::location::Location;
+use super::progress::Progress;
+use super::push::Destination;
+use super::retry::with_retry;
+use super::{copy, fetch};
+use crate::oci::Descriptor;
+
+const COSIGN_SUFFIXES: [&str; 3] = ["sig", "att", "sbom"];
+/// Manifests whose attachments one run copies. Referrers have referrers.
+const MAX_SUBJECTS: usize = 10_000;
+
+/// A location that can have referrers.
+#[derive(Clone, Copy)]
+pub(super) struct Repository<'r> {
+    client: &'r Client,
+    name: &'r str,
+}
+
+impl<'r> Repository<'r> {
+    pub(super) fn of(location: &'r Location) -> anyhow::Result<Self> {
+        let Location::Repository { client, name } = location else {
+            bail!("{location} is a file, and referrers are read and written only in registries");
+        };
+        Ok(Self { client, name })
+    }
+
+    pub(super) async fn referrers(self, subject: &str, kind: Option<&str>) -> anyhow::Result<ImageIndex> {
+        with_retry("listing referrers", async || Ok(self.client.referrers(self.name, subject, kind).await?)).await
+    }
+
+    /// None if there is no such tag or digest.
+    pub(super) async fn manifest(self, target: &str) -> anyhow::Result<Option<Document>> {
+        with_retry("reading a manifest", async || match self.client.manifest(self.name, target).await {
+            Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
+            found => Ok(Some(found?)),
+        })
+        .await
+    }
+}
+
+/// Copies attachments between two registries.
+pub(super) struct Copier<'c> {
+    pub(super) origin: &'c Location,
+    pub(super) destination: &'c Destination,
+    pub(super) work_dir: &'c Path,
+    pub(super) progress: &'c Progress,
+}
+
+impl Copier<'_> {
+    /// Copies the attachments of a manifest that the target has, and of all below it. One that the copy has changed has none.
+    pub(super) async fn copy_below(&self, root: Descriptor) -> anyhow::Result<()> {
+        let origin = Repository::of(self.origin)?;
+        let mut open = vec![root];
+        let mut seen = HashSet::new();
+        while let Some(subject) = open.pop() {
+            if !seen.insert(subject.digest.clone()) {
+                continue;
+            }
+            ensure!(seen.len() <= MAX_SUBJECTS, "it has more than {MAX_SUBJECTS} manifests and referrers");
+            if subject.is_index() {
+                let index = fetch::document(&self.destination.location, &subject.digest).await?;
+                open.extend(fetch::parse_index(&index.bytes)?.manifests);
+            }
+            for entry in origin.referrers(&subject.digest, None).await?.manifests() {
+                let digest = entry.digest().to_string();
+                let Some(referrer) = origin.manifest(&digest).await? else {
+                    tracing::warn!(digest, "the source lists a referrer that it no longer has");
+                    continue;
+                };
+                let copied = self.copy_referrer(&subject.digest, &referrer).await;
+                open.push(copied.with_context(|| format!("copying the referrer {digest}"))?);
+            }
+            for tag in COSIGN_SUFFIXES.map(|suffix| format!("{}.{suffix}", subject.digest.replace(':', "-"))) {
+                if let Some(attached) = origin.manifest(&tag).await? {
+                    open.push(self.copy_tagged(&tag, attached).await.with_context(|| format!("copying {tag}"))?);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_referrer(&self, subject: &str, referrer: &Document) -> anyhow::Result<Descriptor> {
+        copy::contents(self.origin, self.destination, referrer, self.work_dir, self.progress).await?;
+        let descriptor = Descriptor::of(&referrer.media_type, &referrer.bytes);
+        self.destination.refer(descriptor.clone(), &referrer.bytes).await?;
+        let fields: Value = serde_json::from_slice(&referrer.bytes)?;
+        let is_key = |id: &&str| id.len() <= 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if fields["artifactType"] == ARTIFACT_TYPE
+            && let Some(key) = fields["annotations"][signed_index::KEY].as_str().filter(is_key)
+        {
+            let tag = signed_index::tag(subject, key);
+            let at_source = Repository::of(self.origin)?.manifest(&tag).await?;
+            let at_target = Repository::of(&self.destination.location)?.manifest(&tag).await?;
+            let is_same = |tagged: Document| tagged.digest == referrer.digest;
+            if at_source.is_none_or(is_same) && !at_target.is_some_and(is_same) {
+                self.destination.put(&tag, &referrer.media_type, &referrer.bytes).await?;
+            }
+        }
+        tracing::info!(subject, digest = referrer.digest, "copied a referrer");
+        Ok(descriptor)
+    }
+
+    async fn copy_tagged(&self, tag: &str, attached: Document) -> anyhow::Result<Descriptor> {
+        copy::contents(self.origin, self.destination, &attached, self.work_dir, self.progress).await?;
+        let present = Repository::of(&self.destination.location)?.manifest(tag).await?.map(|present| present.bytes);
+        let bytes = match &present {
+            Some(present) => joined(attached.bytes, present)?,
+            None => attached.bytes,
+        };
+        if present.as_ref() != Some(&bytes) {
+            self.destination.put(tag, &attached.media_type, &bytes).await?;
+        }
+        tracing::info!(tag, "copied an attachment of cosign");
+        Ok(Descriptor::of(&attached.media_type, &bytes))
+    }
+}
+
+/// Each signature is a layer, and those that only the target has must stay.
+fn joined(source: Bytes, target: &[u8]) -> anyhow::Result<Bytes> {
+    let mut manifest: Value = serde_json::from_slice(&source)?;
+    let theirs: Value = serde_json::from_slice(target)?;
+    let Some(layers) = manifest.get_mut("layers").and_then(Value::as_array_mut) else { return Ok(source) };
+    let further =
+        Vec::from_iter(theirs["layers"].as_array().into_iter().flatten().filter(|it| !layers.contains(it)).cloned());
+    if further.is_empty() {
+        return Ok(source);
+    }
+    layers.extend(further);
+    Ok(manifest.to_string().into())
+}

@@ -1,0 +1,176 @@
+//! The artifact with the signed layer indexes of an image. It refers to the image's manifest.
+//!
+//! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for each blob of
+//! recompressed chunks. A signature states a fact about one layer, which holds in any image. Nothing else in the artifact is trusted.
+
+mod keys;
+
+use std::collections::BTreeMap;
+
+use nydus_rafs::{Algorithm, Digest};
+pub use oci_spec::image::ImageIndex;
+use serde_json::{Value, json};
+
+use crate::image::{Descriptor, Manifest};
+pub use keys::{KeyError, PublicKey, SigningKey};
+
+/// Also the type of its configuration, from which older registries take it.
+pub const ARTIFACT_TYPE: &str = "application/vnd.shoal.layer-indexes.v1+json";
+pub const CONFIG: &[u8] = b"{}";
+pub const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
+pub const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
+/// The annotation of the artifact with [`PublicKey::id`].
+pub const KEY: &str = "vnd.shoal.index.key";
+const LAYER: &str = "vnd.shoal.index.layer";
+const DIFF_ID: &str = "vnd.shoal.index.diff-id";
+const CHUNKS: &str = "vnd.shoal.index.chunks";
+const SIGNATURE: &str = "vnd.shoal.index.signature";
+/// Artifacts of one image that are read.
+const MAX_CANDIDATES: usize = 4;
+
+/// A blob of the artifact.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Blob {
+    pub digest: Digest,
+    pub size: u64,
+}
+
+/// What one signature covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Statement {
+    pub layer: Digest,
+    pub diff_id: Digest,
+    pub index: Blob,
+    /// Is read in place of a layer that has no ranges.
+    pub chunks: Option<Blob>,
+}
+
+impl Blob {
+    fn of(descriptor: &Descriptor) -> Option<Self> {
+        Some(Self { digest: descriptor.sha256()?, size: descriptor.size? })
+    }
+
+    fn descriptor(self, media_type: &str) -> Value {
+        json!({"mediaType": media_type, "digest": format!("sha256:{}", self.digest), "size": self.size})
+    }
+}
+
+impl Statement {
+    fn message(&self) -> String {
+        let Self { layer, diff_id, index, chunks } = self;
+        let line = |name, Blob { digest, size }| format!("{name} sha256:{digest} {size}\n");
+        let blobs = line("index", *index) + &chunks.map(|chunks| line("chunks", chunks)).unwrap_or_default();
+        format!("shoal layer index 1\nlayer sha256:{layer}\ndiff-id sha256:{diff_id}\n{blobs}")
+    }
+
+    fn descriptors(&self, key: &SigningKey) -> impl Iterator<Item = Value> {
+        let digests =
+            [(LAYER, self.layer), (DIFF_ID, self.diff_id)].into_iter().chain(self.chunks.map(|it| (CHUNKS, it.digest)));
+        let mut annotations: BTreeMap<_, _> =
+            digests.map(|(name, digest)| (name, format!("sha256:{digest}"))).collect();
+        annotations.insert(SIGNATURE, key.sign(&self.message()));
+        let mut index = self.index.descriptor(INDEX_TYPE);
+        index["annotations"] = json!(annotations);
+        [index].into_iter().chain(self.chunks.map(|chunks| chunks.descriptor(CHUNKS_TYPE)))
+    }
+
+    /// Returns what an artifact says about a layer, if one of `keys` has signed that.
+    pub fn verified(artifact: &Manifest, layer: Digest, keys: &[PublicKey]) -> Option<Self> {
+        let digest_in = |index: &Descriptor, name| index.annotation(name)?.strip_prefix("sha256:")?.parse().ok();
+        let index = artifact.layers.iter().find(|index| digest_in(index, LAYER) == Some(layer))?;
+        let chunks = match index.annotation(CHUNKS) {
+            Some(digest) => Some(Blob::of(artifact.layers.iter().find(|blob| blob.digest == digest)?)?),
+            None => None,
+        };
+        let statement = Self { layer, diff_id: digest_in(index, DIFF_ID)?, index: Blob::of(index)?, chunks };
+        let signature = index.annotation(SIGNATURE)?;
+        keys.iter().any(|key| key.has_signed(&statement.message(), signature)).then_some(statement)
+    }
+}
+
+/// Returns the manifest of the artifact. It has no time, so a repetition gives the same bytes.
+pub fn manifest(subject: &Value, statements: &[Statement], key: &SigningKey) -> Vec<u8> {
+    let config = Blob { digest: Algorithm::Sha256.digest(CONFIG), size: CONFIG.len() as u64 };
+    let layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "artifactType": ARTIFACT_TYPE,
+        "config": config.descriptor(ARTIFACT_TYPE),
+        "layers": layers,
+        "subject": subject,
+        "annotations": {KEY: key.public().id()},
+    });
+    manifest.to_string().into()
+}
+
+/// Returns the tag that keeps the artifact from a registry's garbage collection.
+pub fn tag(subject: &str, key_id: &str) -> String {
+    format!("{}.{key_id}.index", subject.replace(':', "-"))
+}
+
+/// The artifacts among the referrers of an image.
+#[derive(Debug, Default)]
+pub struct Candidates {
+    /// Of those that may have one of the keys, the likeliest first.
+    pub digests: Vec<String>,
+    /// The key that some other one names.
+    pub other_key: Option<String>,
+}
+
+impl Candidates {
+    pub fn among(referrers: &ImageIndex, keys: &[PublicKey]) -> Self {
+        let mut found = Self::default();
+        for entry in referrers.manifests() {
+            let digest = entry.digest().to_string();
+            match entry.annotations().as_ref().and_then(|all| all.get(KEY)) {
+                Some(id) if keys.iter().any(|key| key.id() == *id) => found.digests.insert(0, digest),
+                Some(id) => found.other_key = Some(format!("{id:.16}")),
+                // Not every registry lists annotations.
+                None => found.digests.push(digest),
+            }
+            found.digests.truncate(MAX_CANDIDATES);
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::keys::tests::key;
+    use super::*;
+
+    const STATEMENT: Statement = Statement {
+        layer: Digest([0x11; 32]),
+        diff_id: Digest([0x22; 32]),
+        index: Blob { digest: Digest([0x33; 32]), size: 5001 },
+        chunks: Some(Blob { digest: Digest([0x44; 32]), size: 6001 }),
+    };
+
+    #[test]
+    fn signed_text_is_stable() {
+        let [layer, tar, index, chunks] = ["1", "2", "3", "4"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+        assert_eq!(
+            STATEMENT.message(),
+            format!("shoal layer index 1\nlayer {layer}\ndiff-id {tar}\nindex {index} 5001\nchunks {chunks} 6001\n")
+        );
+    }
+
+    #[test]
+    fn signature_covers_every_field() {
+        let honest = String::from_utf8(manifest(&json!({}), &[STATEMENT], &key(1))).unwrap();
+        let read = |text: &str, keys: &[PublicKey]| {
+            let artifact = serde_json::from_str(text).unwrap();
+            [STATEMENT.layer, Digest([0x99; 32])]
+                .into_iter()
+                .find_map(|layer| Statement::verified(&artifact, layer, keys))
+        };
+        let keys = [key(2).public(), key(1).public()];
+        assert_eq!([read(&honest, &keys), read(&honest, &keys[..1])], [Some(STATEMENT), None]);
+        let digests = ["1", "2", "3", "4"].map(|digit| honest.replace(&digit.repeat(64), &"9".repeat(64)));
+        let others = ["5001", "6001", CHUNKS, SIGNATURE].map(|part| honest.replace(part, "7"));
+        for forged in digests.iter().chain(&others) {
+            assert_eq!(read(forged, &keys), None, "{forged}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Stages an image from the layer indexes that its publisher has attached to it, if a key of `image.index_keys` has signed them.
+//!
+//! They count as this node's own, and so need no proof. No index is parsed before it has matched the digest that the signature covers.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_control::socket::plain::Claim;
+use nydus_registry::Route;
+use nydus_registry::image::Manifest;
+use nydus_registry::signed_index::{Candidates, PublicKey, Statement};
+
+use super::cluster::claims_of;
+use super::manifest::Pulled;
+use super::stack::{Layer, Staged, index_in, layers_of};
+use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking};
+use crate::labels::{self, Labels};
+use crate::meta::Record;
+use crate::snapshots::downloads::fetch_sized;
+
+/// For each read once the image is known to have indexes. On a slow link its layers would take far longer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// All indexes may take that long, and a second for each so many bytes.
+const MIN_RATE: u64 = 256 << 10;
+const CONCURRENCY: usize = 16;
+
+pub(super) async fn stage(
+    images: &PlainImages,
+    pulled: &Pulled,
+    labels: &Labels,
+    parent: Option<&Record>,
+) -> Result<Staged> {
+    let keys = &images.options.index_keys;
+    ensure!(!keys.is_empty(), NotLazy::Off);
+    let remaining = pulled.remaining(pulled.layers.len());
+    ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
+    let route = images.route(labels, TRANSFER_TIMEOUT).await?;
+    let layers = find(keys, &route, pulled).await?;
+    let staged = Staged::new(&images.tools.scratch, &layers).await?;
+    let mut missing = claims_of(&layers);
+    for (held, path) in held_indexes(images, parent).await? {
+        if missing.get(&held.layer).is_some_and(|wanted| wanted.sha256 == held.sha256) {
+            tokio::fs::hard_link(&path, staged.index(&held.layer))
+                .await
+                .with_context(|| format!("linking {}", path.display()))?;
+            missing.remove(&held.layer);
+        }
+    }
+    let size = missing.values().fold(0, |sum, claim| claim.size.saturating_add(sum));
+    ensure!(parent.is_none() || size < remaining, NotLazy::LargeIndexes);
+    images.daemons.start_ahead();
+    let fetch = async {
+        let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
+        let all = futures::stream::iter(fetches).buffer_unordered(CONCURRENCY).try_collect();
+        let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
+        tokio::time::timeout(limit, all)
+            .await
+            .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
+    };
+    images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await?;
+    staged.sync().await
+}
+
+async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()> {
+    let fetched = fetch_sized(route, &claim.sha256.parse()?, claim.size, &staged.index(&claim.layer)).await;
+    fetched.with_context(|| format!("fetching the signed index of its layer sha256:{}", claim.layer))
+}
+
+/// Returns the trusted indexes in the snapshot of the layer below.
+async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<Vec<(Claim, PathBuf)>> {
+    let Some(parent) = parent.filter(|parent| labels::is_skipped(&parent.labels)).cloned() else {
+        return Ok(Vec::new());
+    };
+    let layout = images.layout.clone();
+    blocking(move || {
+        let claims = layers_of(&layout, &parent)?.into_iter().filter_map(|layer| layer.claim);
+        let with_path = |claim: Claim| (claim.clone(), index_in(&layout.snapshot(parent.id), &claim.layer));
+        Ok(claims.filter(|claim| claim.signer.is_none()).map(with_path).filter(|(_, path)| path.exists()).collect())
+    })
+    .await
+}
+
+/// Returns all layers of an image with their signed indexes. An image without any costs one request, or two without the referrers API.
+pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Vec<Layer>> {
+    let late = || format!("its registry has not answered the request for signed indexes within {READ_TIMEOUT:?}");
+    let listed = tokio::time::timeout(READ_TIMEOUT, route.signed_indexes(&pulled.digest)).await.with_context(late)?;
+    let listed = listed.context("looking for its signed index")?.context(NotLazy::Unsigned)?;
+    let Candidates { digests, other_key } = Candidates::among(&listed, keys);
+    let mut outcome = Err(other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey));
+    for digest in digests {
+        let artifact = match tokio::time::timeout(READ_TIMEOUT, route.manifest(&digest)).await.with_context(late)? {
+            // The list under the fallback tag outlives its entries.
+            Err(error) if error.status().is_some_and(|status| status == 404) => continue,
+            artifact => artifact.context("reading its signed index")?,
+        };
+        // A malformed one has no valid signature.
+        let artifact = artifact.and_then(|it| serde_json::from_slice(&it.bytes).ok()).unwrap_or_default();
+        outcome = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    Ok(outcome?)
+}
+
+fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<Layer, NotLazy> {
+    let statement = layer.digest.parse().ok().and_then(|digest| Statement::verified(artifact, digest, keys));
+    let Statement { diff_id, index, chunks, .. } =
+        statement.ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
+    let diff_id = diff_id.to_string();
+    // A forecast knows none.
+    if !layer.diff_id.is_empty() && layer.diff_id != diff_id {
+        return Err(NotLazy::Failed(format!(
+            "it claims another diff ID for its layer sha256:{} than the signed one",
+            layer.digest
+        )));
+    }
+    let sha256 = index.digest.to_string();
+    let claim = Claim { layer: layer.digest.clone(), diff_id, sha256, size: index.size, signer: None, is_held: false };
+    Ok(Layer { claim: Some(claim), chunks: chunks.map(|chunks| chunks.digest.to_string()), ..layer.clone() })
+}

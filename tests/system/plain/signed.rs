@@ -1,0 +1,152 @@
+//! A publisher signs the indexes of plain layers.
+
+mod forgeries;
+mod large;
+mod publishing;
+
+use nydus_backend::registry::Client;
+use nydus_tests::image::signed::{Key, artifact, push_as_zstd};
+use serde_json::Value;
+
+use super::equivalents::{delete_blob, read, shell, start};
+use super::index::{PROVED, is_on_erofs, pull_lazily};
+use super::*;
+use crate::runtime::doctor::doctor;
+
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+
+fn client(site: &Site) -> Result<Client> {
+    image::client(&site.registry.host)
+}
+
+fn key(site: &Site, name: &str) -> Result<Key> {
+    Key::generate(&site.scratch.dir(name)?)
+}
+
+/// Returns the setup of a node whose nydusd reads the registry itself.
+fn trusting(site: &Site, keys: &[&Key]) -> Setup {
+    let index_keys = keys.iter().map(|key| key.public.clone()).collect();
+    Setup { index_keys, direct: true, shares_content: false, ..site.setup(&[]) }
+}
+
+fn lone(site: &Site, name: &str, setup: &Setup) -> Result<Node> {
+    Node::start(&site.scratch.path().join(name), setup)
+}
+
+/// Returns the digests of an artifact's blobs whose media type has `kind`.
+fn blobs<'a>(artifact: &'a Value, kind: &str) -> Vec<&'a str> {
+    let layers = artifact["layers"].as_array().into_iter().flatten();
+    layers.filter(|it| it["mediaType"].to_string().contains(kind)).filter_map(|it| it["digest"].as_str()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_node_is_lazy_with_gzip_and_zstd_and_needs_no_proof() -> Result<()> {
+    let Some(site) = Site::new("signed")? else { return Ok(()) };
+    let [old, new] = [key(&site, "old")?, key(&site, "new")?];
+    let client = client(&site)?;
+    // The last has one long gzip block.
+    let long = Layer::of(&[file("long", Content::noise(2, 10 * MIB).bytes())])?;
+    let layers = [smoke::layers()?, vec![noise("large", 1, 9 * MIB)?, long]].concat();
+    site.push("app", &layers).await?;
+    push_as_zstd(&client, "app", "1").await?;
+    for (tag, recompressed) in [("1", 1), ("zstd", layers.len())] {
+        let image = format!("{}/app:{tag}", site.link.host);
+        let before = client.manifest("app", tag).await?.digest;
+        let log = new.index(&image)?;
+        ensure!(log.contains("is indexed and verified") && log.contains("of recompressed chunks"), "{log}");
+        ensure!(client.manifest("app", tag).await?.digest == before);
+        ensure!(blobs(&artifact(&client, "app", tag).await?.1, "chunks").len() == recompressed);
+
+        let node = lone(&site, tag, &Setup { complete_after: 1, erofs: true, ..trusting(&site, &[&old, &new]) })?;
+        let before = site.link.traffic();
+        node.cri().await?.pull(&image).await?;
+        let pulled = site.link.traffic() - before;
+        ensure!(
+            pulled.bytes < 2 * MIB && node.snapshotter.log().contains(LAZY),
+            "{pulled:?}: {}",
+            node.snapshotter.log()
+        );
+        let report = doctor(&node, Some(&image))?;
+        ensure!(report.contains("loads lazily (by its signed layer indexes)"), "{report}");
+        ensure!(output(&node, &image, smoke::CHECK)?.ends_with("checked\n"));
+        ensure!(read(&node, &start(&node, &image)?.replace("/data", "/long"))? == Content::noise(2, 10 * MIB).bytes());
+        if met(&[Need::ErofsFiles]) {
+            until(&node, || output(&node, &image, "true").and_then(|_| is_on_erofs(&node)))?;
+        }
+        let log = node.snapshotter.log();
+        ensure!(!log.contains(PROVED) && !log.contains("checking a skipped layer"), "{log}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> {
+    let Some(site) = Site::new("signed-gc")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let layers = [shell()?, noise("data", 1, 3 * MIB)?, noise("more", 2, 3 * MIB)?];
+    let image = site.push("app", &layers).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client, "app", "1").await?;
+    key.index(&image)?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    node.cri().await?.pull(&image).await?;
+    let data = start(&node, &image)?;
+    site.registry.collect_untagged()?;
+    ensure!(
+        read(&node, &data)? == Content::noise(1, 3 * MIB).bytes() && !node.nydusd_log().contains("equivalent layer")
+    );
+
+    let (_, artifact) = artifact(&client, "app", "zstd").await?;
+    blobs(&artifact, "shoal").iter().try_for_each(|blob| delete_blob(&site, "app", blob))?;
+    ensure!(read(&node, &data.replace("/data", "/more"))? == Content::noise(2, 3 * MIB).bytes());
+    ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
+    // Its bootstrap is merged from the indexes that the node has kept.
+    let base = site.push("base", &layers[..2]).await?;
+    pull_lazily(&node, &base, &layers[1]).await?;
+    ensure!(output(&node, &base, "test ! -e /more && wc -c </data")?.trim() == (3 * MIB).to_string());
+
+    let late = lone(&site, "late", &trusting(&site, &[&key]))?;
+    late.cri().await?.pull(&image).await?;
+    ensure!(output(&late, &image, "echo runs")? == "runs\n" && !late.snapshotter.log().contains(LAZY));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn next_version_costs_only_its_changes() -> Result<()> {
+    let Some(site) = Site::new("signed-next")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    let data = Content::noise(1, 12 * MIB).bytes();
+    for (version, most) in [("old", 20 * MIB), ("new", 3 * MIB)] {
+        let layers = [shell()?, Layer::stored(&tar(&[file(version, version), file("data", data.clone())]))?];
+        let image = site.push("app", &layers).await?;
+        key.index(&image)?;
+        let before = site.link.traffic();
+        pull_lazily(&node, &image, &layers[1]).await?;
+        ensure!(read(&node, &start(&node, &image)?)? == data);
+        ensure!((site.link.traffic() - before).bytes < most, "{version}: {:?}", site.link.traffic() - before);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn preheat_brings_the_recompressed_chunks() -> Result<()> {
+    let Some(site) = Site::new("signed-preheat")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let image = site.push("app", &[shell()?, noise("data", 1, 3 * MIB)?]).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client(&site)?, "app", "1").await?;
+    key.index(&image)?;
+    let node = lone(&site, "n", &Setup { direct: false, ..trusting(&site, &[&key]) })?;
+    let mut preheat = std::process::Command::new(nydus_tests::process::bin("nydusctl")?);
+    run(preheat.args(["preheat", &image, "--mirror-dir"]).arg(node.dir.join("p2p")))?;
+    let before = site.link.traffic();
+    node.cri().await?.pull(&image).await?;
+    ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, 3 * MIB).bytes());
+    ensure!(
+        node.snapshotter.log().contains(LAZY) && (site.link.traffic() - before).bytes < MIB / 8,
+        "{:?}",
+        site.link.traffic() - before
+    );
+    Ok(())
+}
