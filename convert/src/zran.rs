@@ -384,7 +384,8 @@ mod tests {
         fn chunks_decode_from_their_seek_points(
             seed in any::<u64>(),
             lens in prop::collection::vec(0usize..3_000_000, 1..3),
-            cuts in prop::collection::vec((0usize..2000, 1usize..300_000), 1..40),
+            // A tar header precedes each file, so no chunk begins the stream.
+            cuts in prop::collection::vec((1usize..2000, 1usize..300_000), 1..40),
             level in 0u32..10,
         ) {
             let texts: Vec<Vec<u8>> = lens.iter().map(|&len| text(len, seed)).collect();
