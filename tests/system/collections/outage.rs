@@ -30,7 +30,7 @@ fn pinned_model_loads_with_each_client_after_a_prune_and_a_restart() -> Result<(
     let commit = site.hub.push("o/m", &bert(2));
     node.run(&["cache", "pin", "hf://o/m"])?;
     site.set(Some(Fault::Down));
-    node.refuses(&["cache", "prune", "--to", "0"], "it is pinned")?;
+    node.refuses(&["cache", "prune", "--to", "0"], "not everything could be freed")?;
     node.mirror.stop()?;
     node.restart()?;
     ["current", "old"].iter().try_for_each(|client| ensure_loads(&node, client, &commit, &bert(2)))
