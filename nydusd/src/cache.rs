@@ -15,6 +15,7 @@ mod blob;
 mod chunk_map;
 mod claim;
 mod directory;
+mod donations;
 mod donors;
 mod eviction;
 mod evictor;

@@ -374,19 +374,19 @@ impl ChunkMap {
     }
 }
 
-/// Returns the plain offsets of the wanted chunks in a map that another process may have open.
+/// Returns the plain ranges of the wanted chunks in a map that another process may have open.
 pub(super) fn search(
     path: &Path,
     blob: &BlobId,
     is_wanted: impl Fn(&ChunkKey) -> bool,
-) -> io::Result<Vec<(u64, ChunkKey)>> {
+) -> io::Result<Vec<(Range<u64>, ChunkKey)>> {
     let (file, len) = input::open(path)?;
     let mut found = Vec::new();
     read_records(&file, len.min(MAX_RECORDS * RECORD as u64), |bytes, at| {
         let key = u64_at(bytes, 16).to_le_bytes();
         // Spares the others the checksum.
         if is_wanted(&key) {
-            found.extend(decode(blob, bytes, at).map(|(record, _)| (record.plain.start, key)));
+            found.extend(decode(blob, bytes, at).map(|(record, _)| (record.plain, key)));
         }
     })?;
     Ok(found)

@@ -11,6 +11,7 @@ use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
 
 use super::blob::BlobCache;
+use super::donors::Donors;
 use super::eviction::{Checks, Images};
 use super::file::{self, CacheFile};
 use super::history::History;
@@ -60,6 +61,8 @@ pub(super) struct Shared {
     pub(super) unread: Unread,
     pub(super) room: Room,
     pub(super) history: History,
+    /// Those of the loaded images.
+    pub(super) donors: Mutex<Vec<Weak<Donors>>>,
 }
 
 #[derive(Debug)]

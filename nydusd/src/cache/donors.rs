@@ -18,6 +18,8 @@ use nydus_host::sync::lock;
 use nydus_host::{input, uncached};
 use nydus_rafs::{Chunk, Verified};
 
+use super::directory::CacheDir;
+use super::donations::{Donations, Need};
 use super::identity::Scope;
 use super::provenance::{self, ChunkKey, DONOR, Provenance};
 use super::{chunk_map, file};
@@ -48,6 +50,8 @@ pub(crate) struct Wanted {
 pub(crate) struct Donors {
     files: Vec<Donor>,
     offers: HashMap<ChunkKey, Offer>,
+    /// The data files of the image.
+    recipients: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -62,6 +66,7 @@ struct Offer {
     offset: u64,
     donor: u32,
     has_failed: AtomicBool,
+    is_taken: AtomicBool,
 }
 
 /// A data file of the repository.
@@ -92,6 +97,9 @@ impl Donors {
                 tracing::debug!(path = %candidate.data.display(), %error, "cannot scan a donor");
             }
         }
+        if !donors.is_empty() {
+            donors.recipients = wanted.files;
+        }
         donors
     }
 
@@ -104,12 +112,30 @@ impl Donors {
         }
         let offered = candidate.provenance.offered(repository)?;
         let donor = self.files.len() as u32;
-        for (offset, key) in found.into_iter().filter(|(offset, key)| offered.get(offset) == Some(key)) {
+        for (plain, key) in found.into_iter().filter(|(plain, key)| offered.get(&plain.start) == Some(key)) {
             wanted.chunks.remove(&key);
-            self.offers.insert(key, Offer { offset, donor, has_failed: AtomicBool::new(false) });
+            let offer = Offer { offset: plain.start, donor, has_failed: false.into(), is_taken: false.into() };
+            self.offers.insert(key, offer);
         }
         self.files.push(Donor { path: candidate.data.clone(), open: Mutex::default() });
         Ok(())
+    }
+
+    /// Lets the eviction in `dir` follow the copy, for as long as the result lives.
+    pub(crate) fn announced(self, dir: &CacheDir) -> Arc<Self> {
+        let donors = Arc::new(self);
+        let mut all = lock(&dir.shared.donors);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&donors));
+        donors
+    }
+
+    /// Returns the state of all copies in `dir`, by data file.
+    pub(super) fn donations(dir: &CacheDir) -> HashMap<PathBuf, Donations> {
+        let loaded = Vec::from_iter(lock(&dir.shared.donors).iter().filter_map(Weak::upgrade));
+        let mut all = HashMap::new();
+        loaded.iter().for_each(|donors| donors.report(&mut all));
+        all
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -134,7 +160,22 @@ impl Donors {
             tracing::debug!(path = %donor.path.display(), offset = offer.offset, %error, "a donor has lost a chunk");
             offer.has_failed.store(true, Ordering::Relaxed);
         }
+        offer.is_taken.store(true, Ordering::Relaxed);
         verified.ok()
+    }
+
+    fn report(&self, all: &mut HashMap<PathBuf, Donations>) {
+        for file in &self.recipients {
+            all.entry(file.clone()).or_default().is_recipient = true;
+        }
+        let mut by_donor = vec![Vec::new(); self.files.len()];
+        for offer in self.offers.values().filter(|offer| !offer.has_failed.load(Ordering::Relaxed)) {
+            let need = if offer.is_taken.load(Ordering::Relaxed) { Need::Copied } else { Need::Awaited };
+            by_donor[offer.donor as usize].push((offer.offset, need));
+        }
+        for (donor, chunks) in self.files.iter().zip(by_donor) {
+            all.entry(donor.path.clone()).or_default().add(chunks);
+        }
     }
 
     /// Keeps the donors readable for as long as the result lives, even if they are deleted. Blocks.

@@ -4,30 +4,35 @@
 //! what the mirror holds goes first. Chunks that only completed an image count as the oldest. Data in use goes only if its source has just been seen to serve the blob.
 //!
 //! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched last: the first ones
-//! are those of a start.
+//! are those of a start. Of an unused old version, what the new one has copied counts as the oldest, and what it awaits as just read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nydus_rafs::BlobId;
 use serde::{Deserialize, Serialize};
 
 use super::blob::BlobCache;
 use super::directory::CacheDir;
+use super::donations::{Donations, Need};
+use super::donors::Donors;
 use super::inventory::{Entry, Inventory};
 use super::layout::{BLOCK, Layout};
 use super::peers::Peer;
-use super::state::{ChunkState, Event};
+use super::state::{ChunkState, Event, millis};
 use super::{export, file};
 
 /// How long the result of a check of a source counts.
 const CHECK_TTL: Duration = Duration::from_secs(5);
 /// Pinned chunks and locked files free less than expected; further passes make up for it.
 const MAX_PASSES: usize = 8;
+/// `keep_free` spares data of this age: a pulled image is prefetched before its first container exists.
+pub(super) const GRACE: Duration = Duration::from_secs(3);
 /// Entries of a summary for other daemons.
 const SUMMARY_LEN: u64 = 64;
 
@@ -71,15 +76,22 @@ pub(super) struct Holding {
     /// An EROFS mount reads it.
     pub(super) is_exported: bool,
     pub(super) open: Option<Arc<BlobCache>>,
+    /// It is deleted instead of getting holes.
+    pub(super) goes_whole: bool,
+    /// Empty while it is in use.
+    pub(super) donations: Donations,
+    path: PathBuf,
 }
 
-/// A chunk, or all bytes of a file that no loaded image lists.
+/// A chunk, or bytes of a file that no loaded image lists.
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub(super) rank: Rank,
     pub(super) bytes: u64,
     holding: usize,
     chunk: Option<(Arc<Layout>, usize)>,
+    /// No unlisted byte of the file has a higher rank.
+    is_last: bool,
 }
 
 #[derive(Debug, Default)]
@@ -101,15 +113,29 @@ impl Holdings {
         dir.shared.history.retain(|blob| mounted.contains_key(blob));
         let mounted: HashMap<String, _> = mounted.into_iter().map(|blob| (file::stem(&blob.0), blob)).collect();
         let mut open = dir.open_files();
+        let mut donations = Donors::donations(dir);
         let holding = |(name, entry): (String, Entry)| {
             let (open, mounted) = (open.remove(&name), mounted.get(&entry.stem));
             let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
             // No image has a numbered copy that is not open.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
             let (blob, in_use) = (mounted.map(|(id, _)| id.clone()), mounted.is_some_and(|(_, in_use)| *in_use));
-            let is_exported = dir.path().is_some_and(|dir| export::is_exported_at(&dir.join(&name)));
+            let path = dir.path().unwrap_or(Path::new("")).join(&name);
+            let is_exported = export::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
-            (!is_foreign).then_some(Holding { name, entry, blob, in_use, is_exported, open })
+            let donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
+            let goes_whole = entry.has_foreign_map;
+            (!is_foreign).then_some(Holding {
+                name,
+                entry,
+                blob,
+                in_use,
+                is_exported,
+                open,
+                goes_whole,
+                donations,
+                path,
+            })
         };
         Self(inventory.entries.into_iter().filter_map(holding).collect())
     }
@@ -207,11 +233,12 @@ impl Holdings {
 
     fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
         let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
-        for Candidate { holding, chunk, bytes, .. } in chosen {
+        for Candidate { holding, chunk, bytes, is_last, .. } in chosen {
             let (chunks, unlisted) = files.entry(holding).or_default();
             match chunk {
                 Some(chunk) => chunks.push(chunk),
-                None => *unlisted = if left < bytes { left } else { u64::MAX },
+                None if is_last && bytes <= left => *unlisted = u64::MAX,
+                None => *unlisted = unlisted.saturating_add(bytes.min(left)),
             }
             left = left.saturating_sub(bytes);
         }
@@ -243,10 +270,33 @@ impl Holding {
     }
 
     fn list(&self, holding: usize, candidates: &mut Vec<Candidate>) {
-        let mut push = |last_read, bytes, chunk| {
-            candidates.push(Candidate { rank: Rank { in_use: self.in_use, last_read }, bytes, holding, chunk });
+        // Not so recent that `keep_free` would spare it.
+        let just_read = millis(SystemTime::now() - 2 * GRACE);
+        let mut push = |need, last_read: u64, bytes, chunk, is_last| {
+            let last_read = match need {
+                Need::Copied => 0,
+                Need::None => last_read,
+                Need::Awaited => just_read.max(last_read + 1),
+            };
+            candidates.push(Candidate {
+                rank: Rank { in_use: self.in_use, last_read },
+                bytes,
+                holding,
+                chunk,
+                is_last,
+            });
         };
-        let Some(cache) = &self.open else { return push(self.entry.last_read, self.entry.used, None) };
+        let Some(cache) = &self.open else {
+            let mut parts =
+                self.donations.divide(&self.path, &self.entry.stem, self.entry.used).unwrap_or_else(|error| {
+                    tracing::debug!(file = self.name, %error, "cannot tell which chunks of a donor were copied");
+                    [(Need::None, self.entry.used)].into()
+                });
+            while let Some((need, bytes)) = parts.pop_first() {
+                push(need, self.entry.last_read, bytes, None, parts.is_empty());
+            }
+            return;
+        };
         let (layouts, (opened, latest)) = (cache.layouts(), cache.read_times());
         let (mut seen, mut listed) = (HashSet::new(), 0);
         for layout in &layouts {
@@ -256,10 +306,15 @@ impl Holding {
                     listed += bytes;
                     if slot.is_evictable() {
                         let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
+                        // A copy must not go together with its original.
+                        let is_oldest = is_unread && !self.donations.is_recipient;
+                        let last_read = if is_oldest { 0 } else { slot.last_read().unwrap_or(opened) };
                         push(
-                            if is_unread { 0 } else { slot.last_read().unwrap_or(opened) },
+                            self.donations.need(chunk.plain.start),
+                            last_read,
                             bytes,
                             Some((layout.clone(), at)),
+                            false,
                         );
                     }
                 }
@@ -268,19 +323,19 @@ impl Holding {
         // The file system's index of the extents is allocated too.
         let unlisted = self.entry.data.saturating_sub(listed);
         if unlisted > listed / 64 + listed.min(4 * BLOCK) {
-            push(if layouts.is_empty() { latest } else { opened }, unlisted, None);
+            push(Need::None, if layouts.is_empty() { latest } else { opened }, unlisted, None, true);
         }
     }
 
     /// Returns the freed bytes.
     fn evict(&self, dir: &CacheDir, chunks: &[(Arc<Layout>, usize)], unlisted: u64) -> io::Result<u64> {
-        let is_divisible = !self.entry.has_foreign_map && self.entry.data > 0 && self.name.ends_with(file::DATA);
+        let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(file::DATA);
         let cache = match &self.open {
             Some(cache) => cache.clone(),
             None if is_divisible => dir.borrow(&self.entry.stem)?,
             None => return dir.remove(&self.entry).map(|()| self.entry.used),
         };
-        let evicted = (!self.entry.has_foreign_map).then(|| cache.evict(chunks, unlisted)).transpose();
+        let evicted = (!self.goes_whole).then(|| cache.evict(chunks, unlisted, &self.donations)).transpose();
         // A file system may lack hole punching, or need space to erase a record.
         let evicted = evicted.inspect_err(
             |error| tracing::warn!(file = self.name, %error, "cannot evict chunks; deleting the whole cache file"),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_host::space::{Disk, Size};
 
 use super::directory::{CacheDir, Shared};
-use super::eviction::{Candidate, Holding, Holdings, Outcome, Rank};
+use super::eviction::{Candidate, GRACE, Holding, Holdings, Outcome, Rank};
 use super::file;
 use super::inventory::Inventory;
 use super::peers::{self, Member, Peer, Status};
@@ -24,8 +24,6 @@ const TICK: Duration = Duration::from_secs(1);
 const QUICK_TICK: Duration = Duration::from_millis(100);
 /// The pause between rounds without progress doubles up to this. With a quota, it is also the longest time between two measurements.
 const MAX_BACKOFF: Duration = Duration::from_secs(32);
-/// `keep_free` spares data of this age: a pulled image is prefetched before its first container exists.
-const GRACE: Duration = Duration::from_secs(3);
 /// How long other daemons have to evict their part.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for other daemons to publish their status, when all have met the limits at once. Each would evict the whole excess.

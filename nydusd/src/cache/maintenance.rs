@@ -42,7 +42,11 @@ impl CacheDir {
     ) -> io::Result<(u64, BTreeMap<String, String>)> {
         let mut checks = self.checks();
         checks.clear();
-        let (holdings, used) = self.holdings()?;
+        let (mut holdings, used) = self.holdings()?;
+        // A running copy has its donors open, and goes on reading a deleted one.
+        for holding in &mut holdings.0 {
+            holding.goes_whole |= to == 0 && holding.donations.is_awaited();
+        }
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
         let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);

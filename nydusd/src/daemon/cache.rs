@@ -113,7 +113,7 @@ impl Daemon {
         }
     }
 
-    fn directories(&self) -> BTreeMap<PathBuf, Arc<CacheDir>> {
+    pub(super) fn directories(&self) -> BTreeMap<PathBuf, Arc<CacheDir>> {
         self.stores().iter().map(|(path, store)| (path.clone(), store.context.dir.clone())).collect()
     }
 

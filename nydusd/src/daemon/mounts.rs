@@ -71,6 +71,8 @@ impl Daemon {
         lock(&self.0.responses).remove(mounted_as);
         self.0.events.forget(mounted_as);
         self.invalidate(&changed);
+        // Its data is no longer in use, which leaves room for prefetch.
+        self.directories().values().for_each(|dir| dir.review());
         tracing::info!(mountpoint, "unmounted");
         Ok(())
     }

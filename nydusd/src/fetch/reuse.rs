@@ -31,8 +31,8 @@ impl Reuse {
         Self::new(self.repository, self.is_claimed)
     }
 
-    pub(crate) fn set_donors(&self, donors: Donors) {
-        self.donors.send_replace(Some(Arc::new(donors)));
+    pub(crate) fn set_donors(&self, donors: Arc<Donors>) {
+        self.donors.send_replace(Some(donors));
     }
 
     /// Waits for the first scan.

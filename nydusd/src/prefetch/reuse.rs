@@ -45,7 +45,7 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
         }
         wanted
     };
-    reuse.set_donors(Donors::scan(dir, reuse.repository, wanted));
+    reuse.set_donors(Donors::scan(dir, reuse.repository, wanted).announced(&blobs[0].context.dir));
 }
 
 fn reuse_of(blobs: &[Arc<Fetcher>]) -> Option<&Reuse> {
@@ -81,13 +81,13 @@ pub(super) async fn copy(chunks: &[ChunkRef], class: FetchPriority) {
 /// Copies all that the donors have, into the room of bulk prefetch.
 pub(super) async fn after_mount(image: &Arc<Image>) {
     offer_all(&image.blobs);
-    copy_all(image, DELAY, CacheDir::spare_room).await;
+    copy_all(image, DELAY).await;
 }
 
-/// The same with what they have gained since, and without evicting anything.
+/// The same with what they have gained since. After a rolling update the old version now makes room.
 pub(crate) async fn before_completion(image: &Arc<Image>) {
     rescan(image).await;
-    copy_all(image, Duration::ZERO, CacheDir::free_room).await;
+    copy_all(image, Duration::ZERO).await;
     offer_all(&image.blobs);
 }
 
@@ -95,7 +95,7 @@ async fn rescan(image: &Arc<Image>) {
     image.compute(|image| scan(&image.bootstrap, &image.blobs)).await;
 }
 
-async fn copy_all(image: &Arc<Image>, mut delay: Duration, room: fn(&CacheDir) -> u64) {
+async fn copy_all(image: &Arc<Image>, mut delay: Duration) {
     let Some(reuse) = reuse_of(&image.blobs) else { return };
     for _ in 0..PASSES {
         let donors = reuse.donors().await;
@@ -104,7 +104,7 @@ async fn copy_all(image: &Arc<Image>, mut delay: Duration, room: fn(&CacheDir) -
         }
         let held = blocking(move || donors.hold()).await;
         tokio::time::sleep(std::mem::take(&mut delay)).await;
-        let has_fitted = copy_blobs(&image.blobs, room).await;
+        let has_fitted = copy_blobs(&image.blobs).await;
         // Closing a deleted file frees its blocks.
         blocking(move || drop(held)).await;
         offer_all(&image.blobs);
@@ -120,7 +120,7 @@ async fn copy_all(image: &Arc<Image>, mut delay: Duration, room: fn(&CacheDir) -
 }
 
 /// Returns `false` if the room has run out.
-async fn copy_blobs(blobs: &[Arc<Fetcher>], room: fn(&CacheDir) -> u64) -> bool {
+async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
     /// The pauses hold for all images together.
     static TURN: Semaphore = Semaphore::const_new(1);
     // The copies of an image without containers do not count as in use, and would replace each other.
@@ -133,7 +133,7 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>], room: fn(&CacheDir) -> u64) -> bool 
         let mut reads_before = reads.get();
         for (batch, bytes) in batches(blob, cached.absent(cached.all()).filter(|&at| blob.has_donor(at))) {
             let _turn = TURN.acquire().await;
-            let Some(rest) = left.min(room(&blob.context.dir)).checked_sub(bytes) else { return false };
+            let Some(rest) = left.min(blob.context.dir.spare_room()).checked_sub(bytes) else { return false };
             left = rest;
             let began = Instant::now();
             blob.copy_from_donors(&batch, FetchPriority::Completion).await;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use nydusd::api::cache::{Prune, Verify};
+use nydusd::api::cache::{CacheChange, Prune, Verify};
 
 use super::*;
 
@@ -95,5 +95,51 @@ async fn copy_evicts_nothing_that_is_in_use() -> Result<()> {
     wait::until("the end of the copy", || node.process.log().contains("no room to copy"))?;
     let report = node.client.full_cache().await?;
     ensure!(report.reused_bytes > 0 && report.directories[0].evicted_bytes == 0, "{report:?}");
+    update.new.check(&root)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chunks_move_where_only_one_version_fits() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let update = Update::new(200, FILE, [V6; 2])?;
+    for case in ["unmounted", "read-at-once", "no-containers"] {
+        let mut node = update.node(case)?;
+        node.template["device"]["cache"]["config"]["quota"] = json!("28MiB");
+        node.template["fs_prefetch"] = json!({"enable": false});
+        update.run_old(&node).await?;
+        let root = update.mount_new(&node).await?;
+        if case == "no-containers" {
+            let containers = ["/old", "/new"].map(|mountpoint| (mountpoint.to_owned(), 0)).into();
+            node.client.change_cache(&CacheChange { containers, ..CacheChange::default() }).await?;
+        } else {
+            node.client.umount("/old").await?;
+        }
+        if case != "read-at-once" {
+            wait_for_reuse(&node, "new", update.unchanged()).await.context(case)?;
+        }
+        update.new.check(&root)?;
+        ensure!(node.client.full_cache().await?.directories[0].evicted_bytes > 50 * FILE, "{case}");
+        ensure!(update.sent() < 3 * FILE, "{case}: {} bytes", update.sent());
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_outlasts_a_prune_of_the_old_version() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let update = Update::new(200, FILE, [V6; 2])?;
+    let mut node = update.node("node")?;
+    node.template["fs_prefetch"] = json!({"enable": false});
+    update.run_old(&node).await?;
+    node.client.umount("/old").await?;
+    let root = update.mount_new(&node).await?;
+    wait_for_reuse(&node, "new", FILE).await?;
+    node.client.prune_cache(&Prune { unused: true, ..Prune::default() }).await?;
+    ensure!(cache_files(&node, &update.built[0], "").is_empty());
+    wait_for_reuse(&node, "new", update.unchanged()).await?;
     update.new.check(&root)
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::BlobCache;
 use crate::cache::chunk_map::Record;
+use crate::cache::donations::Donations;
 use crate::cache::file::CacheFile;
 use crate::cache::layout::{BLOCK, Layout};
 use crate::cache::ranges;
@@ -26,7 +27,12 @@ pub(crate) struct Verified {
 
 impl BlobCache {
     /// Evicts the unpinned ones of `chunks`, and `unlisted` bytes of chunks that no layout has. Returns the freed bytes.
-    pub(in crate::cache) fn evict(&self, chunks: &[(Arc<Layout>, usize)], unlisted: u64) -> io::Result<u64> {
+    pub(in crate::cache) fn evict(
+        &self,
+        chunks: &[(Arc<Layout>, usize)],
+        unlisted: u64,
+        donations: &Donations,
+    ) -> io::Result<u64> {
         // A foreign change must not be taken for this one.
         self.is_intact();
         let (freed, is_idle) = self.exclusively(|layouts| {
@@ -36,7 +42,7 @@ impl BlobCache {
                 let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
                 evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect()
             });
-            self.punch(&file, layouts, evicted, unlisted).map(|freed| (freed, layouts.is_empty()))
+            self.punch(&file, layouts, evicted, unlisted, donations).map(|freed| (freed, layouts.is_empty()))
         })?;
         if is_idle {
             self.seal();
@@ -51,6 +57,7 @@ impl BlobCache {
         layouts: &[Arc<Layout>],
         absent: Vec<Range<u64>>,
         unlisted: u64,
+        donations: &Donations,
     ) -> io::Result<u64> {
         let (before, mut gone) = (file.allocated()?, ranges::merge(absent));
         let slots = layouts.iter().flat_map(|layout| layout.chunks().iter().zip(layout.slots()));
@@ -59,7 +66,7 @@ impl BlobCache {
         if let Some(map) = file.map() {
             let mut records: Vec<Record> = map.records()?.into_values().collect();
             records.retain(|record| !ranges::overlaps(&gone, &record.plain));
-            records.sort_unstable_by_key(|record| std::cmp::Reverse(record.at));
+            records.sort_by_cached_key(|record| (donations.need(record.plain.start), std::cmp::Reverse(record.at)));
             let mut left = unlisted;
             records.retain(|record| {
                 let stays = left == 0 || ranges::overlaps(&kept, &record.plain);
@@ -116,7 +123,11 @@ impl BlobCache {
             let lose =
                 |chunk: &nydus_rafs::Chunk| ranges::overlaps(&corrupt, &chunk.plain).then_some(ChunkState::Absent);
             self.reset(layouts, lose, || ());
-            if file.is_exported() { Ok(true) } else { self.punch(&file, layouts, corrupt, 0).map(|_| false) }
+            if file.is_exported() {
+                Ok(true)
+            } else {
+                self.punch(&file, layouts, corrupt, 0, &Donations::default()).map(|_| false)
+            }
         })?;
         if is_exported {
             self.abandon(&file);

@@ -38,7 +38,7 @@ fn late_scan_ends_a_stalled_read() {
             scope.spawn(|| new.check(&blob, 0..5000));
             wait::until("the request", || fixture.requests() == 2).unwrap();
             let wanted = || Wanted { chunks: [(cache::key(&new.chunks[0]).unwrap(), 0)].into(), ..Wanted::default() };
-            reuse.set_donors(Donors::scan(dir.path(), reuse.repository, wanted));
+            reuse.set_donors(Donors::scan(dir.path(), reuse.repository, wanted).into());
         });
         assert_eq!(fixture.requests(), 2);
     }
