@@ -113,9 +113,9 @@ impl Index {
             let digest = chunk.digest.context("a chunk has no digest")?;
             let (context, offset) =
                 if let Codec::Zran { context, offset } = chunk.codec { (context, offset) } else { (0, 0) };
-            let (stored_at, stored_size) = (chunk.stored.start, (chunk.stored.end - chunk.stored.start).try_into()?);
+            let stored_size = (chunk.stored.end - chunk.stored.start).try_into()?;
             chunks.push((chunk.plain_len().try_into()?, digest.0, chunk.crc32));
-            places.push(Place { stored_at, stored_size, point: context, offset });
+            places.push(Place { stored_at: chunk.stored.start, stored_size, point: context, offset });
         }
         for point in reference.points {
             let Container::Point(point) = Arc::unwrap_or_clone(point) else { bail!("a chunk has no seek point") };
