@@ -27,8 +27,8 @@ pub(crate) enum UpstreamError {
     #[error("{by} returned 429")]
     Busy { by: String, retry_after: Option<Duration>, body: Bytes },
     /// A hub limits the requests of one identity and kind, which says nothing about others.
-    #[error("{by} has reached its rate limit for {whom}{}", RetryAfter(*wait))]
-    Limited { by: String, whom: &'static str, kind: &'static str, wait: Duration },
+    #[error("{by} has reached its rate limit for {identity}{}", RetryAfter(*wait))]
+    Limited { by: String, identity: &'static str, kind: &'static str, wait: Duration },
     /// A server error.
     #[error("{by} returned {status}")]
     Broken { by: String, status: StatusCode, body: Bytes },

@@ -40,9 +40,9 @@ impl Quota {
     }
 
     fn error(self, by: String, wait: Duration) -> UpstreamError {
-        let whom = if self.account.is_some() { "this token" } else { "callers without a token" };
+        let identity = if self.account.is_some() { "this token" } else { "callers without a token" };
         let wait = Duration::from_secs(wait.as_millis().div_ceil(1000).max(1) as u64);
-        UpstreamError::Limited { by, whom, kind: self.kind, wait }
+        UpstreamError::Limited { by, identity, kind: self.kind, wait }
     }
 }
 
