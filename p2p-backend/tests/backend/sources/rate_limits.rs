@@ -99,8 +99,7 @@ fn assert_crowd_costs_at_most_two(repository: &str, count: usize, files: &[(Stri
     }
     let origins = Origins::start();
     let hub = &origins.hub;
-    // As in `cold_crowd_fetches_each_byte_once`.
-    let nodes = cluster(&vec![format!("peer_timeout = \"5s\"\nlease = \"5s\"\n{}", origins.sources()); count]);
+    let nodes = cluster(&vec![origins.sources(); count]);
     hub.push(repository, files);
     let download = |endpoint: String| {
         let user = user();
