@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::context::Timer;
+use crate::download::BUSY_RETRY;
 use crate::grid::Object;
 use crate::place::Place;
 use crate::protocol::Urgency;
@@ -50,6 +52,10 @@ impl Scheduler {
                 } else {
                     is_bulk && self.exceeds_bulk_limits(at)
                 };
+            // Other blobs have the connections, and the ends of their requests do not wake this one.
+            if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
+                self.cx.set_timer(now + BUSY_RETRY, Timer::Retry(object));
+            }
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
             let has_room = || {
                 self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)

@@ -135,3 +135,31 @@ fn mark_leaves_the_request_as_it_is() {
     assert_eq!(PieceRequest::decode(&marked).unwrap().encode(), request.encode());
     assert!(request.is_bulk_in(&marked) && !request.is_bulk_in(&request.encode()));
 }
+
+#[test]
+fn blob_that_lacked_a_connection_goes_on_when_another_frees_one() {
+    let mut scheduler = among(1);
+    scheduler.set_bulk(NOW, OBJECT, true);
+    let mut open = asks(&scheduler.step(NOW, want_all(Urgency::Prefetch)));
+    while let Some((outgoing, _, request)) = open.pop() {
+        let frame = Frame::Pending { mask: request.mask, depth: Some(0), retry_after: 0 };
+        open.extend(asks(&scheduler.step(NOW, Event::Framed { outgoing, frame })));
+    }
+    let mut others = (20..).map(|number| Object(Digest([number; 32])));
+    let object = others.find(|object| !scheduler.is_first_home(object.at(0))).unwrap();
+    scheduler.set_bulk(NOW, object, true);
+    let want = Event::Want {
+        want: ReaderId(2),
+        object,
+        size: Some(99),
+        origin: ORIGIN.into(),
+        pieces: 0..1,
+        urgency: Urgency::Prefetch,
+        order: Order::InOrder,
+        reader: Reader { authorized: true, verifies: true, ..Reader::default() },
+    };
+    assert!(asks(&scheduler.step(NOW, want)).is_empty());
+    let mut commands = scheduler.step(NOW, Event::Unwant { want: ReaderId(1) });
+    commands.extend(scheduler.step(NOW + Duration::from_millis(20), Event::Tick));
+    assert!(asks(&commands).iter().any(|(.., request)| request.object == object), "{commands:?}");
+}
