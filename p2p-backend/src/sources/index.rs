@@ -21,7 +21,7 @@ use super::failure::Failure;
 use super::request::Request;
 use crate::serve::conditional::Precondition;
 use crate::upstream::index::page::Format;
-use crate::upstream::index::{about_page, describe_file, name};
+use crate::upstream::index::{about_page, describe_file, is_reusable, name};
 use crate::upstream::source::Source;
 use crate::upstream::source::question::successful;
 
@@ -62,7 +62,8 @@ pub(super) async fn answer(
 
 async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<Response, Failure> {
     let question = about_page(source, project, Format::accepted(request.header(ACCEPT)), &request.credential).await;
-    let mut answer = respond(&successful(source.document(question.revalidated(request.revalidates)).await?)?);
+    let revalidates = request.revalidates || !is_reusable(source, &question, &request.credential).await;
+    let mut answer = respond(&successful(source.document(question.revalidated(revalidates)).await?)?);
     answer
         .headers_mut()
         .extend([(VARY, HeaderValue::from_static("Accept")), (CACHE_CONTROL, HeaderValue::from_static("no-cache"))]);

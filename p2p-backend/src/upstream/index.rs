@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, WARNING};
+use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, WARNING};
 use http::{Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::Object;
@@ -65,6 +65,18 @@ pub(crate) async fn about_page(
     request_page(source, project, format, credential).accepting(is_current)
 }
 
+/// Whether the index lets this node's copy of a page be reused. A client of a private index expects what it has just uploaded.
+pub(crate) async fn is_reusable(source: &Source, question: &Question, credential: &Credential) -> bool {
+    let max_age = |page: &Document| {
+        let mut directives = page.header(CACHE_CONTROL.as_str())?.split(',');
+        directives.find_map(|directive| directive.trim().strip_prefix("max-age=")?.parse::<u64>().ok())
+    };
+    source
+        .stored(&question.name, credential)
+        .await
+        .is_some_and(|page| max_age(&page) > page.age().map(|age| age.as_secs()))
+}
+
 /// The empty project is the list of all projects.
 fn request_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
     let own = source.clone();
@@ -78,6 +90,8 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
         let received = own.client.receive(request, &theirs).await?;
         let mut document = received.document;
         document.set_header(ASKED, now.clone());
+        let caching = received.headers.get(CACHE_CONTROL).and_then(|value| value.to_str().ok());
+        document.set_header(CACHE_CONTROL.as_str(), caching.map(str::to_ascii_lowercase));
         match (document.status(), before) {
             (StatusCode::NOT_MODIFIED, Some(mut before)) => {
                 before.set_header(ASKED, now);
@@ -136,7 +150,7 @@ pub(crate) async fn describe_file(
         let before = source.stored(&question.name, credential).await;
         // That concerns a refusal, and a file without a hash.
         let is_older = before.is_some_and(|before| before.head.fetched <= page.head.fetched);
-        let agrees = move |copy: &Document| !copy.head.is_immutable || stated.is_none() || copy.object() == stated;
+        let agrees = move |copy: &Document| !copy.head.is_immutable || copy.object() == stated;
         return source.document(question.revalidated(revalidates || is_older).accepting(agrees)).await;
     }
     let is_newer = move |copy: &Document| copy.head.is_refusal || Some(copy.head.fetched) > unlisted_since;

@@ -133,7 +133,7 @@ fn pages_change_only_in_links() {
         assert_status(&get(&node, page, &[accept, &format!("If-None-Match: {}", ours.header("etag"))]), &[304]);
     }
     index.publish("app", "3.0", &[], &payload);
-    assert!(get(&node, page, &[&json, "Cache-Control: max-age=0"]).text().contains("app-3.0"));
+    assert!(get(&node, page, &[&json]).text().contains("app-3.0"), "this index states no max-age");
     // A locked release may be newer than the node's copy of its page.
     let wheel = index.publish("app", "4.0", &[], &payload);
     assert_whole(&get(&node, &origins.wheel("app-4.0"), &[]), &wheel);
