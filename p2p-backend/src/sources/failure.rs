@@ -10,6 +10,7 @@ use http::{HeaderValue, StatusCode};
 use super::endpoint::respond;
 use crate::cache::document::Document;
 use crate::origin::error::UpstreamError;
+use crate::upstream::hub::{ERROR_CODE, GATED, NO_REVISION};
 use crate::upstream::source::question::SourceError;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -50,8 +51,17 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Upstream(Arc<UpstreamError>),
     /// The source's own refusal or failure, which is relayed.
-    #[error("the source returned {}", .0.status())]
+    #[error("the source returned {}{}", .0.status(), explanation(.0))]
     Answer(Box<Document>),
+}
+
+/// Returns what a hub's error code adds to the status.
+fn explanation(answer: &Document) -> &'static str {
+    match answer.header(ERROR_CODE) {
+        Some(GATED) => ": the repository is gated, and needs the token of an account that has accepted its terms",
+        Some(NO_REVISION) => ": the repository has no such branch, tag or commit; write a slash in its name as %2F",
+        _ => "",
+    }
 }
 
 impl From<UpstreamError> for Failure {

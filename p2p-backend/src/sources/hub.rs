@@ -21,7 +21,7 @@ use super::endpoint::Endpoint;
 use super::failure::Failure;
 use super::request::Request;
 use crate::cache::document::Document;
-use crate::upstream::hub::route::Route;
+use crate::upstream::hub::route::{Place, Route};
 use crate::upstream::hub::tree;
 use crate::upstream::source::Source;
 use lookup::Lookup;
@@ -44,14 +44,18 @@ pub(super) async fn answer(
     match Route::of(&request.path) {
         Route::PathsInfo(place) if is_post => api::paths_info(lookup, place, form(source, body).await?).await,
         Route::Other if is_post && relay::is_bucket_query(&request.path) => {
-            relay::answer(endpoint, request, Some(form(source, body).await?), permit).await
+            relay::answer(endpoint, request, &request.spelling, Some(form(source, body).await?), permit).await
         }
         _ if !request.is_read() => Err(Failure::Method),
         Route::File(place) => file::answer(endpoint, request, place, permit).await,
         Route::Revision { place, is_named } => api::revision(lookup, place, is_named).await,
         Route::Tree(place) => api::tree(lookup, place).await,
         Route::Refs(main) => refs::answer(lookup, main).await,
-        Route::PathsInfo(_) | Route::Other => relay::answer(endpoint, request, None, permit).await,
+        Route::Commits(place) => {
+            let revision = &api::Settled::of(lookup, place).await?.revision;
+            relay::answer(endpoint, request, &Place { revision, ..place }.api("commits"), None, permit).await
+        }
+        Route::PathsInfo(_) | Route::Other => relay::answer(endpoint, request, &request.spelling, None, permit).await,
     }
 }
 

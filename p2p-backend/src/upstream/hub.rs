@@ -4,6 +4,7 @@ pub(crate) mod branches;
 pub(crate) mod gate;
 pub(crate) mod limits;
 pub(crate) mod listed;
+pub(crate) mod refusals;
 pub(crate) mod route;
 pub(crate) mod shortcut;
 pub(crate) mod tree;
@@ -30,6 +31,7 @@ pub(crate) const COMMIT: &str = "x-repo-commit";
 pub(crate) const ERROR_CODE: &str = "x-error-code";
 pub(crate) const NO_ENTRY: &str = "EntryNotFound";
 pub(crate) const NO_REVISION: &str = "RevisionNotFound";
+pub(crate) const NO_REPOSITORY: &str = "RepoNotFound";
 pub(crate) const GATED: &str = "GatedRepo";
 /// The query of a whole tree.
 pub(crate) const WHOLE: &str = "recursive=true&expand=false";

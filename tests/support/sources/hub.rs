@@ -46,6 +46,8 @@ struct Store {
     /// The commits that answers have stated for a branch.
     stated: Mutex<Vec<String>>,
     by_xet_hash: HashMap<String, Content>,
+    /// The words that count as a part of their names.
+    habits: HashMap<String, String>,
 }
 
 /// The hub.
@@ -93,6 +95,11 @@ impl Hub {
         drop(store);
         self.set_branch(repository, "main", Some(&id));
         id
+    }
+
+    /// Treats a repository from now on as if its name had this word.
+    pub fn set_habit(&self, repository: &str, word: &str) {
+        self.store.write().unwrap().habits.insert(key_of(repository), word.to_owned());
     }
 
     /// Makes, resets or deletes a branch.
@@ -159,8 +166,8 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
     };
     let (repository, refusal) =
         (format!("{kind}/{org}/{name}"), if request.header("authorization").is_empty() { 401 } else { 403 });
-    let Some(commits) = store.repositories.get(&repository).filter(|_| is_authorized || !name.contains("private"))
-    else {
+    let is = |word: &str| name.contains(word) || store.habits.get(&repository).is_some_and(|habit| habit == word);
+    let Some(commits) = store.repositories.get(&repository).filter(|_| is_authorized || !is("private")) else {
         return error(if refusal == 401 { 401 } else { 404 }, "RepoNotFound");
     };
     let (revision, path) = rest.split_once('/').unwrap_or((&rest, ""));
@@ -169,7 +176,7 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
     let Some(commit) = commits.iter().rev().find(|commit| commit.id == id) else {
         return error(404, "RevisionNotFound");
     };
-    let is_closed = name.contains("gated") && !is_authorized && !["README.md", "LICENSE"].contains(&path);
+    let is_closed = is("gated") && !is_authorized && !["README.md", "LICENSE"].contains(&path);
     if id != revision && (["revision", "refs"].contains(&verb) || (verb == "resolve" && !is_closed)) {
         store.stated.lock().unwrap().push(commit.id.clone());
     }
@@ -177,14 +184,15 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
     match verb {
         "revision" => {
             let siblings: Vec<Value> = commit.files.keys().map(|path| json!({"rfilename": path})).collect();
-            let gated = if name.contains("gated") { json!("manual") } else { json!(false) };
-            let (id, private) = (format!("{org}/{name}"), name.contains("private"));
+            let gated = if is("gated") { json!("manual") } else { json!(false) };
+            let (id, private) = (format!("{org}/{name}"), is("private"));
             json(json!({"id": id, "sha": commit.id, "private": private, "gated": gated, "siblings": siblings}))
         }
         "refs" => {
             let entry = |(name, id)| json!({"name": name, "ref": format!("refs/heads/{name}"), "targetCommit": id});
             json(json!({"branches": Vec::from_iter(branches.iter().map(entry)), "tags": [], "converts": []}))
         }
+        "commits" => json(json!([{"id": commit.id}])),
         "tree" => tree(request, name, commit, path, is_closed),
         _ if is_closed => error(refusal, "GatedRepo"),
         "paths-info" if request.method == "POST" => {

@@ -90,15 +90,15 @@ pub(super) async fn revision(lookup: Lookup<'_>, place: Place<'_>, is_named: boo
 }
 
 /// What a route asks for whose answer states no commit.
-struct Settled {
+pub(super) struct Settled {
     /// A commit, unless the hub names none.
-    revision: String,
+    pub(super) revision: String,
     /// If that is from an earlier answer.
     warning: Option<String>,
 }
 
 impl Settled {
-    async fn of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Self, Failure> {
+    pub(super) async fn of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Self, Failure> {
         if is_commit(place.revision) {
             return Ok(Self { revision: place.revision.to_owned(), warning: None });
         }

@@ -17,7 +17,9 @@ use crate::sources::failure::Failure;
 use crate::sources::request::Request;
 use crate::upstream::hub::branches::{Branch, State};
 use crate::upstream::hub::route::{Place, Route};
-use crate::upstream::hub::{ERROR_CODE, GATED, NO_REVISION, WHOLE, commit_of, gate, name, object_of, tree};
+use crate::upstream::hub::{
+    ERROR_CODE, GATED, NO_REPOSITORY, NO_REVISION, WHOLE, commit_of, gate, name, object_of, tree,
+};
 use crate::upstream::source::question::successful;
 use crate::upstream::source::{Source, file_name, path};
 
@@ -62,7 +64,7 @@ async fn revision_of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Document, F
         }
     };
     let code = answer.header(ERROR_CODE);
-    if code == Some("RepoNotFound") || (answer.head.status == 401 && code != Some(GATED)) {
+    if code == Some(NO_REPOSITORY) || (answer.head.status == 401 && code != Some(GATED)) {
         return Err(Failure::Repository(answer.status()));
     }
     Ok(successful(answer)?)

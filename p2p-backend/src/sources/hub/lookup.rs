@@ -11,6 +11,7 @@ use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::sources::request::Request;
 use crate::upstream::hub::branches::{Branch, State};
+use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::{Place, is_commit};
 use crate::upstream::hub::{commit_of, listed, name, tree};
 use crate::upstream::source::Source;
@@ -121,11 +122,16 @@ impl<'l> Lookup<'l> {
     pub(super) fn about(self, subject: Subject<'l>, place: Place<'l>) -> BoxFuture<'l, Outcome> {
         async move {
             let credential = &self.request.credential;
-            if let Some(public) = self.held(subject, place, &Credential::default()).await {
+            let refusals = match subject {
+                Subject::File => Refusals::of(self.source, place, credential).await,
+                Subject::Revision { .. } => Refusals::default(),
+            };
+            let holds = move |copy: &Document| refusals.spare(copy);
+            if let Some(public) = self.held(subject, place, &Credential::default()).await.filter(holds) {
                 return Ok(public);
             }
             if self.has_account()
-                && let Some(own) = self.held(subject, place, credential).await
+                && let Some(own) = self.held(subject, place, credential).await.filter(holds)
             {
                 return Ok(own);
             }
@@ -141,7 +147,13 @@ impl<'l> Lookup<'l> {
                     Subject::Revision { query } => self.copies().revision(place, &commit, query).await,
                 }
             };
-            let document = self.ask(|credential| self.question(subject, place, credential), derived.boxed()).await?;
+            let question = |credential: &Credential| self.question(subject, place, credential).accepting(holds);
+            let derived = derived.boxed();
+            let document = if refusals.need_account() {
+                self.source.document_or(question(credential).revalidated(self.request.revalidates), derived).await?
+            } else {
+                self.ask(question, derived).await?
+            };
             match (branch.known().await, commit_of(&document)) {
                 // A later request was answered first.
                 (Some(State::At(newer)), Some(stated)) if newer != stated && !is_commit(place.revision) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
 use crate::upstream::hub::listed::Entry;
+use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::Place;
 use crate::upstream::hub::{COMMIT, ERROR_CODE, NO_ENTRY, WHOLE, commit_of, gate, name, tree};
 use crate::upstream::source::{Source, file_name};
@@ -55,14 +56,18 @@ impl Copies<'_> {
 
     pub(super) async fn file(self, place: Place<'_>) -> Option<Document> {
         let name = file_name(&place.locator());
-        if let Some(file) = self.get(&name).await {
+        let refusals = Refusals::of(self.source, place, self.credential).await;
+        if let Some(file) = self.get(&name).await.filter(|file| refusals.spare(file)) {
             return Some(file);
         }
         let tree = self.tree(place).await?;
         let Some(row) = tree.iter().find_map(|page| page.row(place.path)) else {
             return Some(no_entry(&tree, place.revision));
         };
-        let grant = self.get(&gate::name(place)).await.filter(|_| !tree.iter().any(tree::is_masked))?;
+        let grant = self
+            .get(&gate::name(place))
+            .await
+            .filter(|grant| refusals.spare(grant) && !tree.iter().any(tree::is_masked))?;
         let holder = if grant.head.is_public { &Credential::default() } else { self.credential };
         let is_refused = self.source.stored(&name, holder).await.is_some_and(|file| file.head.is_refusal);
         Entry::of(row.first()?, row.get(1)?).filter(|_| !is_refused).map(|entry| entry.describe(place, grant))

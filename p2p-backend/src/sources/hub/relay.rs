@@ -31,13 +31,14 @@ pub(super) fn is_bucket_query(path: &str) -> bool {
 pub(super) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
+    path: &str,
     body: Option<Bytes>,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
     // These routes would show the account itself.
     let credential = Credential { is_lent: false, ..request.credential.clone() };
-    let outgoing = forwarded(request, source.url(&request.spelling, request.query.as_deref()));
+    let outgoing = forwarded(request, source.url(path, request.query.as_deref()));
     let outgoing = Outgoing { body, ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };
     // A redirect describes its file.
     let mut stated = HeaderMap::new();
@@ -65,6 +66,6 @@ pub(super) async fn answer(
     let next = next_query(response.headers());
     let mut answer = endpoint.relay(response, None, permit);
     answer.headers_mut().extend(stated);
-    link_next(&mut answer, request, &request.path, next.as_deref());
+    link_next(&mut answer, request, path, next.as_deref());
     Ok(answer)
 }

@@ -3,6 +3,7 @@
 //! Each caller and commit has one document: a grant, or the refusal that has ended it.
 
 use super::branches::{Branch, State};
+use super::refusals::{self, Refusals};
 use super::route::Place;
 use super::{ERROR_CODE, GATED, commit_of};
 use crate::cache::document::{Document, Head};
@@ -24,7 +25,7 @@ pub(crate) fn name(root: Place<'_>) -> String {
     format!("gate {}/{}@{}", root.kind, root.repo, root.revision)
 }
 
-fn is_card(path: &str) -> bool {
+pub(super) fn is_card(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
     path.starts_with('.') || OPEN_WORDS.iter().any(|word| path.contains(word))
 }
@@ -37,7 +38,8 @@ pub(crate) fn protects(path: &str) -> bool {
 
 /// Returns the hub's word about a caller while it is fresh.
 pub(crate) async fn verdict(source: &Source, root: Place<'_>, credential: &Credential) -> Option<Document> {
-    source.stored(&name(root), credential).await.filter(|verdict| source.is_fresh(verdict))
+    let verdict = source.stored(&name(root), credential).await.filter(|verdict| source.is_fresh(verdict))?;
+    Refusals::of(source, root.root_at(root.revision), credential).await.spare(&verdict).then_some(verdict)
 }
 
 /// The same if it is a grant.
@@ -47,6 +49,11 @@ pub(crate) async fn grant(source: &Source, root: Place<'_>, credential: &Credent
 
 /// Takes the hub's own answer about a file or a revision.
 pub(super) async fn note(source: &Source, place: Place<'_>, credential: &Credential, answer: &Document) {
+    let lacks_account = answer.header(HAS_GATE) == Some("true") && source.caller(credential).is_none();
+    if answer.head.is_refusal || lacks_account {
+        let code = if lacks_account { Some(GATED) } else { answer.header(ERROR_CODE) };
+        refusals::note(source, place, credential, answer.head.status, code).await;
+    }
     let commit = match commit_of(answer) {
         Some(commit) => Some(commit.to_owned()),
         None if answer.head.is_refusal => Branch::of(source, place).known().await.and_then(State::commit),
@@ -59,9 +66,11 @@ pub(super) async fn note(source: &Source, place: Place<'_>, credential: &Credent
     if is_refusal {
         verdict.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         verdict.set_header(PATH, Some(place.path.to_owned()));
-    } else if answer.header(HAS_GATE) == Some("true") && source.caller(credential).is_none() {
+    } else if lacks_account {
         (verdict.head.status, verdict.head.is_refusal) = (401, true);
-    } else if object.is_none() || !is_proof(source, place, credential).await {
+    } else if object.is_some() && is_proof(source, place, credential).await {
+        refusals::lift(source, place, credential, &verdict).await;
+    } else {
         return;
     }
     source.keep_lasting(&name(place), credential, verdict).await;

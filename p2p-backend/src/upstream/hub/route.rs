@@ -24,6 +24,7 @@ pub(crate) enum Route<'a> {
     /// Its revision is `main`.
     Refs(Place<'a>),
     PathsInfo(Place<'a>),
+    Commits(Place<'a>),
     Other,
 }
 
@@ -58,12 +59,13 @@ impl<'a> Route<'a> {
         else {
             return Self::Other;
         };
-        match split(kind, rest.trim_end_matches('/'), &["revision", "tree", "refs", "paths-info"]) {
+        match split(kind, rest.trim_end_matches('/'), &["revision", "tree", "refs", "paths-info", "commits"]) {
             Some(("refs", place @ Place { revision: "", .. })) => Self::Refs(Place { revision: "main", ..place }),
             Some((_, Place { revision: "", .. })) => Self::Other,
             Some(("revision", place @ Place { path: "", .. })) => Self::Revision { place, is_named: true },
             Some(("tree", place)) => Self::Tree(place),
             Some(("paths-info", place)) => Self::PathsInfo(place),
+            Some(("commits", place)) => Self::Commits(place),
             None if !rest.is_empty() && rest.matches('/').count() < 2 => {
                 Self::Revision { place: Place { kind, repo: rest, revision: "main", path: "" }, is_named: false }
             }

@@ -66,8 +66,10 @@ impl Question {
         Self { revalidates, ..self }
     }
 
+    /// Adds a condition for copies.
     pub(crate) fn accepting(self, accepts: impl Fn(&Document) -> bool + Send + Sync + 'static) -> Self {
-        Self { accepts: Arc::new(accepts), ..self }
+        let earlier = self.accepts;
+        Self { accepts: Arc::new(move |copy| earlier(copy) && accepts(copy)), ..self }
     }
 
     pub(crate) fn accepts(&self, copy: &Document) -> bool {

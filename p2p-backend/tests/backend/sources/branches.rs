@@ -148,3 +148,15 @@ fn deleted_branch_does_not_return_in_an_outage() {
         assert!(!answer.text().contains("heads/dev"), "{answer:?}");
     }
 }
+
+#[test]
+fn list_of_commits_begins_with_that_of_the_files() {
+    let origins = Origins::start();
+    let node = origins.node();
+    let file = "/hf/hub/org/model/resolve/main/config.json";
+    origins.hub.push("org/model", &model(1, MIB));
+    assert_status(&get(&node, file, &[]), &[200]);
+    let new = origins.hub.push("org/model", &model(2, MIB));
+    assert!(get(&node, "/hf/hub/api/models/org/model/commits/main", &[NO_CACHE]).text().contains(&new));
+    assert_eq!(head(&node, file, &[]).header("x-repo-commit"), new);
+}

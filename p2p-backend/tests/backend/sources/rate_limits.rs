@@ -152,3 +152,29 @@ fn nodes_share_the_address_of_a_large_file() {
     // One for each file, and another if a peer is late. Each node would ask for itself otherwise.
     assert!((4..8).contains(&hub.limit().counted), "{:#?}", hub.server.take_requests());
 }
+
+#[test]
+fn one_refusal_closes_all_files_and_commits() {
+    for habit in ["gated", "private"] {
+        let origins = Origins::start();
+        let hub = &origins.hub;
+        let node = origins.node();
+        let at = |revision: &str, file: u64| format!("/hf/hub/org/model/resolve/{revision}/part-{file}.bin");
+        let paths = [1, 2].map(|seed| at(&hub.push("org/model", &files(seed, 2, |_| 500)), 1));
+        let all_have = |headers: &[&str], status| {
+            for path in &paths {
+                assert_status(&head(&node, path, headers), &[status]);
+            }
+        };
+        all_have(&[], 200);
+        hub.set_habit("org/model", habit);
+        assert_status(&head(&node, &at("main", 0), &[]), &[401]);
+        origins.set(Some(Fault::Down));
+        all_have(&[], 502);
+        origins.set(None);
+        hub.server.take_requests();
+        all_have(&[&bearer()], 200);
+        assert!(hub.server.take_requests().iter().all(|request| !request.header("authorization").is_empty()));
+        all_have(&[], 401);
+    }
+}
