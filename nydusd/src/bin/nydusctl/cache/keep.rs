@@ -1,7 +1,7 @@
 //! `nydusctl cache pin`, `unpin` and `rm`.
 
 use anyhow::{Context as _, bail};
-use nydus_control::socket::collections::{Item, Named, Pin, Released, Removed};
+use nydus_control::socket::collections::{Item, Named, Pin, Released, Removed, WithOmissions};
 use nydus_host::space::Size;
 use serde_json::json;
 
@@ -36,11 +36,14 @@ pub(super) async fn pin(
     login: &Login,
 ) -> anyhow::Result<Outcome> {
     let url = url_of(survey, typed)?;
-    let item: Item = mirror
-        .with(login.credential(&url)?)
-        .follow("/cache/pin", &Pin { url, expires }, "fetched")
-        .await
-        .map(warn_of)?;
+    let mut pinned: WithOmissions<Item> =
+        mirror.with(login.credential(&url)?).follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+    if let Some(all) = &pinned.omissions.all_weights {
+        let warning =
+            format!("the key `weights` leaves files out; for `hf download` of all files in an outage, pin {all}");
+        pinned.omissions.warnings.push(warning);
+    }
+    let item = warn_of(pinned);
     let text = escape(&format!("{}: {}, {}", item.url, Size(item.size), ls::kept(&item, ls::now())));
     Ok(Outcome { text, json: json!(item), failure: None })
 }
