@@ -150,6 +150,18 @@ pub(crate) fn compress_stream(mut plain: impl Read, len: u64, out: impl Write) -
     Ok(())
 }
 
+/// Returns a reader of the tar in a zstd layer. Like containerd, it accepts windows of up to 512 MiB.
+///
+/// # Errors
+///
+/// If there is no memory for the decoder.
+#[doc(hidden)]
+pub fn zstd_layer<R: io::BufRead>(stored: R) -> io::Result<zstd::Decoder<'static, R>> {
+    let mut decoder = zstd::Decoder::with_buffer(stored)?;
+    decoder.window_log_max(29)?;
+    Ok(decoder)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -211,6 +223,15 @@ mod tests {
             // A chunk may be the beginning of a gzip member.
             assert_eq!(decode(codec, stored, 4999).is_ok(), codec == Codec::Gzip, "{codec:?} to less");
             assert!(decode(codec, stored, 5001).is_err(), "{codec:?} to more");
+        }
+    }
+
+    #[test]
+    fn zstd_layer_may_have_the_window_that_containerd_accepts() {
+        for (log, expected) in [(29, Some("a")), (30, None)] {
+            // A frame with one raw block.
+            let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (log - 10) << 3, 9, 0, 0, b'a'];
+            assert_eq!(io::read_to_string(zstd_layer(&frame[..]).unwrap()).ok().as_deref(), expected);
         }
     }
 }

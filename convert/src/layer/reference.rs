@@ -142,7 +142,9 @@ fn scan<'s, R: Read, T>(
         LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input).with(spacing))), Compressor::Gzip),
         LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
         LayerCompression::Zstd if store.is_some() => {
-            let decoder = zstd::Decoder::new(input).map_err(|source| TarError::Read { at: 0, source })?;
+            let decoder =
+                nydus_rafs::codec::zstd_layer(BufReader::with_capacity(zstd::zstd_safe::DCtx::in_size(), input))
+                    .map_err(|source| TarError::Read { at: 0, source })?;
             (Stream::Zstd(decoder.into()), Compressor::Zstd)
         }
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),

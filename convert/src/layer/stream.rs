@@ -125,7 +125,7 @@ impl LayerCompression {
     pub fn open<'r>(self, input: impl BufRead + Send + 'r) -> io::Result<Box<dyn Read + Send + 'r>> {
         Ok(match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
-            Self::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(input)?),
+            Self::Zstd => Box::new(nydus_rafs::codec::zstd_layer(input)?),
             Self::Plain => Box::new(input),
         })
     }

@@ -25,7 +25,7 @@ impl<'r> LayerChunks<'r> {
             [0x1f, 0x8b, 0x08, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(stored)),
             // A frame, or a skippable one.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-                Box::new(zstd::stream::read::Decoder::with_buffer(stored)?)
+                Box::new(nydus_rafs::codec::zstd_layer(stored)?)
             }
             _ => Box::new(stored),
         };
