@@ -107,6 +107,13 @@ impl Layout {
         &self.slots
     }
 
+    /// Returns the chunks around `at` that are decoded from the same stored bytes.
+    pub(crate) fn segment(&self, at: usize) -> Range<usize> {
+        let (before, after) = self.chunks().split_at(at);
+        let is_member = |other: &&Chunk| other.stored == after[0].stored;
+        at - before.iter().rev().take_while(is_member).count()..at + after.iter().take_while(is_member).count()
+    }
+
     /// Returns the positions of the chunks that hold at least one byte of `plain`.
     pub(crate) fn covering(&self, plain: &Range<u64>) -> Range<usize> {
         if plain.is_empty() {

@@ -205,10 +205,28 @@ impl Fetcher {
     async fn fetch_claimed(self: &Arc<Self>, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
         let (valid, missing) = self.revalidate(cached, claims);
         let (reused, missing) = self.take_from_donors(cached, missing, None);
+        let missing = self.with_rest_of_segments(cached, missing, &DemandSignal::default());
         let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
         let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Urgency::Demand, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
         Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
+    }
+
+    /// Also claims the chunks that arrive in the same bytes of a gzip layer or a batch. Each would fetch those again.
+    fn with_rest_of_segments(&self, cached: &CachedBlob, mut claims: Vec<Claim>, signal: &DemandSignal) -> Vec<Claim> {
+        let mut segment = 0..0;
+        for at in Vec::from_iter(claims.iter().filter(|claim| claim.chunk().container.is_some()).map(Claim::at)) {
+            if segment.contains(&at) {
+                continue;
+            }
+            segment = cached.layout.segment(at);
+            for other in cached.absent(segment.clone()).filter(|&other| !self.has_donor(other)) {
+                if let ClaimResult::Claimed(claim) = cached.claim(other, signal) {
+                    claims.push(claim);
+                }
+            }
+        }
+        claims
     }
 
     /// Queues the missing ones of `chunks` in requests of at most `max` stored bytes, and returns when those are done.
@@ -265,6 +283,7 @@ impl Fetcher {
             let (fetcher, cached) = (self.clone(), cached.clone());
             claims = blocking(move || fetcher.revalidate(&cached, claims).1).await.unwrap_or_default();
         }
+        let claims = self.with_rest_of_segments(cached, claims, &signal);
         let (span, deadline) = (cached.span(claims.iter().map(Claim::at)), self.context.deadline);
         // Readers may have fetched chunks in its middle while the request was queued.
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);

@@ -1,4 +1,4 @@
-//! Gets the chunks of a lost blob from an equivalent layer, such as the same tar in another gzip stream.
+//! Gets the chunks of a lost or damaged blob from an equivalent layer, such as the same tar in another gzip stream.
 //!
 //! That layer has no index. So one *pass* streams it, recognizes chunks by their digests, caches them, and hands them to the readers that
 //! wait. A layer that is not what its image claims costs time, and changes no byte.
@@ -136,7 +136,15 @@ impl Fetcher {
         chunks: Range<usize>,
         urgency: Urgency,
     ) -> Option<ChunkBytes> {
-        let ReadError::Unavailable { last, .. } = error else { return None };
+        let last = match error {
+            ReadError::Unavailable { last, .. } => last,
+            // It was another chunk of their segment.
+            ReadError::Corrupt { .. } if chunks.clone().all(|at| cached.state(at) == ChunkState::Ready) => {
+                return Some(ChunkBytes::new());
+            }
+            ReadError::Corrupt { .. } => return self.recover(cached, chunks, Loss::Blob).await,
+            _ => return None,
+        };
         let loss = match urgency {
             _ if last.is_missing() || last.is_denied() => Loss::Blob,
             Urgency::Demand => Loss::Host,
