@@ -45,7 +45,17 @@ impl Inner {
             };
             let layers = self.skipped_layers(snapshot.id)?;
             is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
-            for (position, SkippedLayer { digest, size, chunks, .. }) in (0..=top).zip(layers) {
+            let repositories = self.meta.repositories(snapshot.id)?;
+            for (position, SkippedLayer { digest, size, chunks, claim }) in (0..=top).zip(layers) {
+                // A copy of the image in another repository may lack what is attached to it.
+                for copy in repositories.iter().filter(|_| chunks.is_some() || claim.is_none()) {
+                    listed.insert(LayerBlob {
+                        position,
+                        digest: digest.clone(),
+                        size,
+                        repository: Some(copy.name.clone()),
+                    });
+                }
                 digests[position].extend(chunks);
                 listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
             }
