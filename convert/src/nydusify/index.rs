@@ -6,11 +6,12 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_rafs::Digest;
+use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, Statement};
@@ -44,7 +45,7 @@ pub struct Indexed {
     pub indexes: u64,
     /// Bytes of the recompressed chunks.
     pub chunks: u64,
-    /// Whether an earlier run has pushed the same artifact.
+    /// Whether an earlier run has pushed the same artifact, and nothing of it was missing.
     pub was_there: bool,
 }
 
@@ -80,7 +81,14 @@ pub async fn index(
         }
         let scratch = tempfile::tempdir_in(work_dir)
             .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
-        let run = Run { repository, destination: &destination, key, scratch: scratch.path(), progress };
+        let run = Run {
+            repository,
+            destination: &destination,
+            key,
+            scratch: scratch.path(),
+            progress,
+            has_built: false.into(),
+        };
         let diff_ids = fetch::diff_ids(&config, found.manifest.layers.len())?;
         indexed.push(run.image(found, &diff_ids, platform.clone()).await.with_context(|| format!("for {platform}"))?);
     }
@@ -104,6 +112,8 @@ struct Run<'r> {
     key: &'r SigningKey,
     scratch: &'r Path,
     progress: &'r Progress,
+    /// Whether a layer had to be read.
+    has_built: AtomicBool,
 }
 
 impl Run<'_> {
@@ -133,14 +143,24 @@ impl Run<'_> {
             self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
             self.destination.put(&tag, names::OCI_MANIFEST, &bytes).await?;
         }
-        self.attach(&subject.digest, &bytes).await?;
+        let tagged = self.repository.manifest(&tag).await?;
+        ensure!(
+            tagged.is_some_and(|tagged| tagged.bytes == bytes),
+            "the registry has not kept the tag {tag}; check its rules for tags"
+        );
+        if let Err(error) = self.attach(&subject.digest, &bytes).await {
+            tracing::warn!(
+                tag,
+                "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat leaves it out: {error:#}"
+            );
+        }
         Ok(Indexed {
             platform,
             tag,
             layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
             indexes: statements.iter().map(|statement| statement.index.size).sum(),
             chunks: statements.iter().filter_map(|statement| statement.chunks).map(|chunks| chunks.size).sum(),
-            was_there,
+            was_there: was_there && !self.has_built.load(Ordering::Relaxed),
         })
     }
 
@@ -157,6 +177,7 @@ impl Run<'_> {
             }
         }
         bar.set_status("indexing");
+        self.has_built.store(true, Ordering::Relaxed);
         let mut built = self.build(layer, false, &bar).await;
         if let Some(why) = built.as_ref().err().and_then(needs_recompression) {
             bar.end(why);
@@ -193,12 +214,16 @@ impl Run<'_> {
 
     async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
         let blobs = Blobs::Beside(self.destination.location.clone());
-        let file = File::create(self.path(statement.layer)).context("writing to the work directory")?;
-        download::to_file(&blobs, &descriptor(statement.index), (file, self.scratch), LayerBar::hidden()).await?;
+        let damaged =
+            |digest: &str| format!("the registry's blob {digest} is damaged; delete it, and run the command again");
+        let index = descriptor(statement.index);
+        let bytes = blobs.read(&index.digest, 0..index.size).await?;
+        ensure!(Algorithm::Sha256.digest(&bytes) == statement.index.digest, damaged(&index.digest));
+        tokio::fs::write(self.path(statement.layer), bytes).await.context("writing to the work directory")?;
         if let Some(Descriptor { digest, size, .. }) = statement.chunks.map(descriptor) {
             // Only a read reaches the registry's storage.
             let end = blobs.read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size).await?;
-            ensure!(end[..] == statement.layer.0, "the registry's blob {digest} is damaged; delete it");
+            ensure!(end[..] == statement.layer.0, damaged(&digest));
         }
         Ok(())
     }
@@ -218,7 +243,7 @@ impl Run<'_> {
         tokio::task::spawn_blocking(move || merge(&sources, &output)).await.context("the merging task failed")?
     }
 
-    /// Returns when a node would find the artifact. Another client may overwrite the list of a registry without the referrers API.
+    /// Returns when the artifact is among the referrers. Another client may overwrite the list of a registry without the referrers API.
     async fn attach(&self, subject: &str, bytes: &Bytes) -> anyhow::Result<()> {
         let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
         for attempt in 0..MAX_ATTEMPTS {
@@ -233,9 +258,6 @@ impl Run<'_> {
             }
             self.destination.refer(artifact.clone(), bytes).await?;
         }
-        bail!(
-            "nodes would not find {} among the referrers of {subject}; delete its other artifacts of the type {ARTIFACT_TYPE}",
-            artifact.digest
-        )
+        bail!("the registry does not list {} among the newest referrers of {subject}", artifact.digest)
     }
 }

@@ -4,6 +4,8 @@ mod forgeries;
 mod large;
 mod publishing;
 
+use std::os::unix::fs::FileExt as _;
+
 use nydus_backend::registry::Client;
 use nydus_tests::image::signed::{Key, artifact, push_as_zstd};
 use serde_json::Value;
@@ -32,6 +34,11 @@ fn trusting(site: &Site, keys: &[&Key]) -> Setup {
 
 fn lone(site: &Site, name: &str, setup: &Setup) -> Result<Node> {
     Node::start(&site.scratch.path().join(name), setup)
+}
+
+/// Returns a path in the registry's storage.
+fn storage(site: &Site, below: &str) -> std::path::PathBuf {
+    site.scratch.path().join("registry/data/docker/registry/v2").join(below)
 }
 
 /// Returns the digests of an artifact's blobs whose media type has `kind`.
@@ -148,5 +155,67 @@ async fn preheat_brings_the_recompressed_chunks() -> Result<()> {
         "{:?}",
         site.link.traffic() - before
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_without_the_artifact_outlasts_the_indexed_repository() -> Result<()> {
+    let Some(site) = Site::new("signed-promoted")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    let image = |repository| format!("{}/{repository}:zstd", site.link.host);
+    for repository in ["stage", "prod"] {
+        site.push(repository, &[shell()?, noise("data", 1, 3 * MIB)?]).await?;
+        push_as_zstd(&client(&site)?, repository, "1").await?;
+        key.index(&image("stage"))?;
+        node.cri().await?.pull(&image(repository)).await?;
+    }
+    std::fs::remove_dir_all(storage(&site, "repositories/stage"))?;
+    ensure!(read(&node, &start(&node, &image("prod"))?)? == Content::noise(1, 3 * MIB).bytes());
+    ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result<()> {
+    let Some(site) = Site::new("signed-damaged")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let image = site.push("app", &[shell()?, noise("data", 1, 3 * MIB)?]).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client, "app", "1").await?;
+    key.index(&image)?;
+    for blob in blobs(&artifact(&client, "app", "zstd").await?.1, "chunks") {
+        let hex = blob.trim_start_matches("sha256:");
+        let path = storage(&site, &format!("blobs/sha256/{hex:.2}/{hex}/data"));
+        std::fs::File::options().write(true).open(path)?.write_all_at(b"damage", 5000)?;
+    }
+    let list = client.manifest("app", "zstd").await?.digest.replace(':', "-");
+    std::fs::remove_dir_all(storage(&site, &format!("repositories/app/_manifests/tags/{list}")))?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    node.cri().await?.pull(&image).await?;
+    ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, 3 * MIB).bytes());
+    ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_files_of_a_gzip_layer_are_downloaded_once() -> Result<()> {
+    const FILES: u64 = 200;
+    const SIZE: u64 = 60_000;
+    let Some(site) = Site::new("signed-once")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let files = Vec::from_iter((0..FILES).map(|at| file(format!("data{at}"), Content::noise(at, SIZE).bytes())));
+    let layers = [shell()?, Layer::stored(&tar(&files))?];
+    let image = site.push("app", &layers).await?;
+    key.index(&image)?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    pull_lazily(&node, &image, &layers[1]).await?;
+    let data = start(&node, &image)?;
+    let before = site.link.traffic();
+    for at in (0..FILES).map(|at| at * 37 % FILES) {
+        ensure!(read(&node, &format!("{data}{at}"))? == Content::noise(at, SIZE).bytes());
+    }
+    let sent = (site.link.traffic() - before).bytes;
+    ensure!(sent < FILES * SIZE * 3 / 2, "{sent} bytes");
     Ok(())
 }

@@ -30,6 +30,22 @@ impl Route {
         .await
     }
 
+    /// Returns one of those by tag or digest; `None` if it is missing. Most images have none, so a 404 for a tag is final.
+    #[doc(hidden)]
+    pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
+        let is_missing = |error: &RegistryError| error.status().is_some_and(|status| status == 404);
+        let ask = |client: Client, repository: String| async move {
+            match client.manifest(&repository, target).await {
+                Err(error) if is_missing(&error) && !target.contains(':') => Ok(None),
+                found => found.map(Some),
+            }
+        };
+        match self.first_answer(false, ask).await {
+            Err(error) if is_missing(&error) => Ok(None),
+            found => found.map(Option::flatten),
+        }
+    }
+
     /// With `needs_trust`, no digest proves the answer.
     async fn first_answer<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,

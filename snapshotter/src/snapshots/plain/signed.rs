@@ -3,14 +3,16 @@
 //! They count as this node's own, and so need no proof. No index is parsed before it has matched the digest that the signature covers.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_control::socket::plain::Claim;
 use nydus_registry::Route;
 use nydus_registry::image::Manifest;
-use nydus_registry::signed_index::{Candidates, PublicKey, Statement};
+use nydus_registry::signed_index::{Candidates, PublicKey, Statement, tag};
 
 use super::cluster::claims_of;
 use super::manifest::Pulled;
@@ -25,6 +27,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// All indexes may take that long, and a second for each so many bytes.
 const MIN_RATE: u64 = 256 << 10;
 const CONCURRENCY: usize = 16;
+/// Keys whose artifacts are looked for by their tags.
+const MAX_TAGS: usize = 4;
 
 pub(super) async fn stage(
     images: &PlainImages,
@@ -82,21 +86,49 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
     .await
 }
 
-/// Returns all layers of an image with their signed indexes. An image without any costs one request, or two without the referrers API.
+/// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without the referrers API.
+///
+/// The tag of the first key is the quicker way, and works also where a registry refuses or loses the list of referrers.
 pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Vec<Layer>> {
+    let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
+    let (first, others) = tags.split_at(tags.len().min(1));
+    let tagged = pin!(first_signed(first, NotLazy::Unsigned, keys, route, pulled));
+    let listed = pin!(async {
+        let listed = promptly(Box::pin(route.signed_indexes(&pulled.digest))).await?;
+        let listed = listed.context("looking for its signed index")?.context(NotLazy::Unsigned)?;
+        let Candidates { mut digests, other_key } = Candidates::among(&listed, keys);
+        // The list under the fallback tag keeps only one of two that were added at once.
+        digests.extend(others.iter().filter(|_| other_key.is_some()).cloned());
+        first_signed(&digests, other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey), keys, route, pulled).await
+    });
+    match select(tagged, listed).await {
+        Either::Left((Ok(layers), _)) | Either::Right((Ok(layers), _)) => Ok(layers),
+        // If both fail, the list has the better reason.
+        Either::Left((Err(_), listed)) => listed.await,
+        Either::Right((Err(reason), tagged)) => tagged.await.or(Err(reason)),
+    }
+}
+
+async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
     let late = || format!("its registry has not answered the request for signed indexes within {READ_TIMEOUT:?}");
-    let listed = tokio::time::timeout(READ_TIMEOUT, route.signed_indexes(&pulled.digest)).await.with_context(late)?;
-    let listed = listed.context("looking for its signed index")?.context(NotLazy::Unsigned)?;
-    let Candidates { digests, other_key } = Candidates::among(&listed, keys);
-    let mut outcome = Err(other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey));
-    for digest in digests {
-        let artifact = match tokio::time::timeout(READ_TIMEOUT, route.manifest(&digest)).await.with_context(late)? {
-            // The list under the fallback tag outlives its entries.
-            Err(error) if error.status().is_some_and(|status| status == 404) => continue,
-            artifact => artifact.context("reading its signed index")?,
-        };
+    tokio::time::timeout(READ_TIMEOUT, request).await.with_context(late)
+}
+
+/// Reads the artifacts with these tags or digests until one has all signatures. Fails with `absent` if none exists.
+async fn first_signed(
+    targets: &[String],
+    absent: NotLazy,
+    keys: &[PublicKey],
+    route: &Route,
+    pulled: &Pulled,
+) -> Result<Vec<Layer>> {
+    let mut outcome = Err(absent);
+    for target in targets {
+        let artifact = promptly(Box::pin(route.signed_index(target))).await?.context("reading its signed index")?;
+        // The list under the fallback tag outlives its entries.
+        let Some(artifact) = artifact else { continue };
         // A malformed one has no valid signature.
-        let artifact = artifact.and_then(|it| serde_json::from_slice(&it.bytes).ok()).unwrap_or_default();
+        let artifact = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
         outcome = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
         if outcome.is_ok() {
             break;

@@ -5,14 +5,15 @@ use super::*;
 const LAYER: &str = "vnd.shoal.index.layer";
 const DIFF_ID: &str = "vnd.shoal.index.diff-id";
 
-/// Makes `artifact` the only referrer of `app:1`.
+/// Makes `artifact` the only referrer of `app:1`, and gives it the tag of its key.
 async fn attach(client: &Client, artifact: &Value) -> Result<()> {
     let bytes = artifact.to_string();
-    let digest = client.put_manifest("app", "forged", MANIFEST, bytes.clone().into()).await?;
+    let tag = client.manifest("app", "1").await?.digest.replace(':', "-");
+    let key = artifact["annotations"]["vnd.shoal.index.key"].as_str().context("a key")?;
+    let digest = client.put_manifest("app", &format!("{tag}.{key}.index"), MANIFEST, bytes.clone().into()).await?;
     let entry =
         json!({"mediaType": MANIFEST, "digest": digest, "size": bytes.len(), "artifactType": artifact["artifactType"]});
     let list = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]});
-    let tag = client.manifest("app", "1").await?.digest.replace(':', "-");
     client.put_manifest("app", &tag, INDEX, list.to_string().into()).await?;
     Ok(())
 }
