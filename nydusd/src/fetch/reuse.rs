@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nydus_host::uncached;
 use nydus_rafs::{BlobId, Chunk};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{Mutex, OnceCell, watch};
 
 use super::source::Source;
 use super::transfer::{FetchContext, blocking};
@@ -19,11 +19,13 @@ pub(crate) struct Reuse {
     is_claimed: bool,
     /// `None` until the first scan has ended.
     donors: watch::Sender<Option<Arc<Donors>>>,
+    /// Locked during a copy. A scan meanwhile would drop the deleted donors that the copy keeps open.
+    pub(crate) copying: Mutex<()>,
 }
 
 impl Reuse {
     pub(crate) fn new(repository: Scope, is_claimed: bool) -> Self {
-        Self { repository, is_claimed, donors: watch::Sender::default() }
+        Self { repository, is_claimed, donors: watch::Sender::default(), copying: Mutex::default() }
     }
 
     /// Returns the same for another load of the image.

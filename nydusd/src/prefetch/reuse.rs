@@ -80,14 +80,18 @@ pub(super) async fn copy(chunks: &[ChunkRef], class: FetchPriority) {
 
 /// Copies all that the donors have, into the room of bulk prefetch.
 pub(super) async fn after_mount(image: &Arc<Image>) {
+    let Some(reuse) = reuse_of(&image.blobs) else { return };
     offer_all(&image.blobs);
-    copy_all(image, DELAY).await;
+    let _copying = reuse.copying.lock().await;
+    copy_all(image, reuse, DELAY).await;
 }
 
 /// The same with what they have gained since. After a rolling update the old version now makes room.
 pub(crate) async fn before_completion(image: &Arc<Image>) {
+    let Some(reuse) = reuse_of(&image.blobs) else { return };
+    let _copying = reuse.copying.lock().await;
     rescan(image).await;
-    copy_all(image, Duration::ZERO).await;
+    copy_all(image, reuse, Duration::ZERO).await;
     offer_all(&image.blobs);
 }
 
@@ -95,8 +99,7 @@ async fn rescan(image: &Arc<Image>) {
     image.compute(|image| scan(&image.bootstrap, &image.blobs)).await;
 }
 
-async fn copy_all(image: &Arc<Image>, mut delay: Duration) {
-    let Some(reuse) = reuse_of(&image.blobs) else { return };
+async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration) {
     for _ in 0..PASSES {
         let donors = reuse.donors().await;
         if donors.is_empty() {

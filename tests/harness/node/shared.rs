@@ -71,10 +71,15 @@ impl SharedNydusd {
     /// Kills nydusd, and waits for its successor.
     pub async fn kill(&self) -> Result<()> {
         let holder = HolderClient::of(self.client.socket());
-        let old = holder.status()?.pid.context("no nydusd runs")?;
+        let old = self.serving_pid()?;
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
         wait::until("a successor", || holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)))?;
         wait::until_async("its API", async || self.client.info().await.is_ok()).await
+    }
+
+    /// Returns the process that serves now.
+    pub fn serving_pid(&self) -> Result<i32> {
+        HolderClient::of(self.client.socket()).status()?.pid.context("no nydusd runs")
     }
 }
 

@@ -136,8 +136,17 @@ async fn copy_outlasts_a_prune_of_the_old_version() -> Result<()> {
     node.template["fs_prefetch"] = json!({"enable": false});
     update.run_old(&node).await?;
     node.client.umount("/old").await?;
+    let donor = cache_files(&node, &update.built[0], "blob.data").remove(0);
+    let descriptors = format!("/proc/{}/fd", node.serving_pid()?);
+    let is_open = || {
+        let mut all = std::fs::read_dir(&descriptors).into_iter().flatten().flatten();
+        all.any(|entry| entry.path().read_link().is_ok_and(|path| path == donor))
+    };
+    wait::until("the end of the old version", || !is_open())?;
+    // That is before the copy begins.
+    node.template["complete_after"] = json!(1);
     let root = update.mount_new(&node).await?;
-    wait_for_reuse(&node, "new", FILE).await?;
+    wait::until_async("the copy", async || anyhow::Ok(is_open() || node.reused("new").await? > 0)).await?;
     node.client.prune_cache(&Prune { unused: true, ..Prune::default() }).await?;
     ensure!(cache_files(&node, &update.built[0], "").is_empty());
     wait_for_reuse(&node, "new", update.unchanged()).await?;
