@@ -62,6 +62,11 @@ scene_strict_cluster() {
   done
   kubectl taint node n2 starting:NoSchedule
   await says '^gpu$' kubectl get node n2 -o 'jsonpath={.spec.taints[*].key}'
+  # The hook's steps, and then a kubelet that sets up the volumes of the preheat's pod once more.
+  kubectl -n shoal delete daemonset shoal-mirror
+  kubectl -n shoal set env daemonset/shoal-node -c installer SHOAL_STATE=absent
+  kubectl -n shoal rollout status daemonset/shoal-node --timeout=300s
+  on_all 'systemctl restart kubelet'
   uninstalled
   kubectl taint nodes --all gpu-
   kubectl -n shoal delete quota requests

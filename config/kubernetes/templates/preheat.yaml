@@ -22,7 +22,8 @@
 automountServiceAccountToken: false
 securityContext: {fsGroup: 65532}
 volumes:
-  - {name: cache, hostPath: {path: {{ include "shoal.mirrorDirectory" . }}, type: DirectoryOrCreate}}
+  # With DirectoryOrCreate, each restart of kubelet would make it again, also on a node that has retired.
+  - {name: cache, hostPath: {path: {{ include "shoal.mirrorDirectory" . }}}}
   - {name: tmp, emptyDir: {}}
   {{- with .Values.preheat.pullSecret }}
   - {name: pull, secret: {secretName: {{ quote . }}, defaultMode: 288, items: [{key: .dockerconfigjson, path: config.json}]}}

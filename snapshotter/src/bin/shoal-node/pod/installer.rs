@@ -15,6 +15,7 @@ use crate::{purge, selinux};
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const DRIFT_INTERVAL: Duration = Duration::from_secs(60);
 /// A node pool may put the taint back.
 const TAINT_INTERVAL: Duration = Duration::from_secs(15);
@@ -24,15 +25,7 @@ const MIRROR_WAIT: Duration = Duration::from_secs(60);
 pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<()> {
     set_ready(false)?;
     if state == State::Absent {
-        host::enter(move || {
-            leave(&settings.containerd)?;
-            // kubelet has made it, if the installer has refused this node.
-            if settings.mirror_directory.exists() { purge::remove_if_empty(&settings.mirror_directory) } else { Ok(()) }
-        })
-        .await?;
-        say!("the node has retired");
-        set_ready(true)?;
-        return std::future::pending().await;
+        return retire(settings).await;
     }
     if settings.snapshotter.is_some() {
         host::enter(requirements::check).await?;
@@ -78,6 +71,20 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             reported = problem;
         }
         tokio::time::sleep(UPKEEP_INTERVAL).await;
+    }
+}
+
+/// Leaves the node, and keeps it clean until the pod ends.
+async fn retire(settings: Settings) -> Result<()> {
+    let Settings { containerd, mirror_directory, .. } = settings;
+    host::enter(move || leave(&containerd)).await?;
+    say!("the node has retired");
+    loop {
+        // Each start of a container that mounts it makes it: the mirror's on a refused node, or a preheat that tries again.
+        let directory = mirror_directory.clone();
+        host::enter(move || if directory.exists() { purge::remove_if_empty(&directory) } else { Ok(()) }).await?;
+        set_ready(true)?;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
     }
 }
 
