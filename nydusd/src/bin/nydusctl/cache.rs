@@ -135,3 +135,25 @@ pub(super) async fn run(Options { places, command }: Options, sock: Option<PathB
         None => printed,
     }
 }
+
+/// Returns enough of a blob's ID to tell it from others. The names that a mirror makes up share a mark of up to 24 digits.
+fn short_id(id: &str) -> String {
+    /// "shoal" in hex.
+    const MARK: &str = "73686f616c";
+    if id.starts_with(MARK) { format!("{id:.36}") } else { format!("{id:.12}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_rafs::Digest;
+
+    use super::short_id;
+
+    #[test]
+    fn files_of_sources_have_distinct_short_ids() {
+        let names = [*b"shoal:gitsha11111111111111111111", *b"shoal:gitsha22222222222222222222"];
+        let [one, other] = names.map(|name| short_id(&Digest(name).to_string()));
+        assert_ne!(one, other);
+        assert_eq!(short_id(&"ab".repeat(32)), "abababababab");
+    }
+}

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Outcome;
+use super::short_id;
 use super::survey::{Cache, Image, Kind, Survey};
 use super::terminal::{count, table};
 
@@ -134,7 +135,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     }
     let owner = if survey.hidden_images { "no known image" } else { "no image" };
     let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
-    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {id:.12} ({owner})"), cached)));
+    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)));
     if !rest.is_empty() {
         let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
         rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::select::Selection;
 use super::survey::{Cache, Kind, Survey, call};
 use super::terminal::{count, escape};
-use super::{BLOBS_PER_REQUEST, Outcome};
+use super::{BLOBS_PER_REQUEST, Outcome, short_id};
 
 pub(super) enum Goal {
     Image(Selection),
@@ -206,7 +206,9 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
         let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
         kept.iter().for_each(|(blob, reason)| by_reason.entry(reason).or_default().push(blob));
         for (reason, blobs) in by_reason {
-            lines.extend(blobs.iter().take(MAX_LISTED).map(|blob| format!("{kind}: kept blob {blob:.12}: {reason}")));
+            lines.extend(
+                blobs.iter().take(MAX_LISTED).map(|blob| format!("{kind}: kept blob {}: {reason}", short_id(blob))),
+            );
             lines.extend((blobs.len() > MAX_LISTED).then(|| format!("{kind}: and {} more", blobs.len() - MAX_LISTED)));
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::select::Selection;
 use super::survey::{Cache, Kind, Severity, Survey, call};
 use super::terminal::{count, escape};
-use super::{BLOBS_PER_REQUEST, Outcome};
+use super::{BLOBS_PER_REQUEST, Outcome, short_id};
 
 /// The results for one cache, by file.
 type Files = BTreeMap<String, Verification>;
@@ -28,9 +28,11 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
             let images = survey.images.iter().filter(|image| image.blobs.contains(blob));
             let of = || images.clone().take(1).map(|image| format!(" of {}", image.title())).collect::<String>();
             if *corrupt > 0 {
-                lines.push(format!("{kind}: blob {blob:.12}{}: {} corrupt", of(), count(*corrupt, unit)));
+                lines.push(format!("{kind}: blob {}{}: {} corrupt", short_id(blob), of(), count(*corrupt, unit)));
             }
-            lines.extend(error.iter().map(|error| format!("{kind}: blob {blob:.12}{}: not checked: {error}", of())));
+            lines.extend(
+                error.iter().map(|error| format!("{kind}: blob {}{}: not checked: {error}", short_id(blob), of())),
+            );
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not checked: {error}")));
         let sum = |field: fn(&Verification) -> u64| files.values().map(field).sum::<u64>();
