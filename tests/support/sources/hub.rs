@@ -185,7 +185,8 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         "revision" => {
             let siblings: Vec<Value> = commit.files.keys().map(|path| json!({"rfilename": path})).collect();
             let gated = if is("gated") { json!("manual") } else { json!(false) };
-            let (id, private) = (format!("{org}/{name}"), is("private"));
+            let id = format!("{org}/{name}");
+            let private = is("private");
             json(json!({"id": id, "sha": commit.id, "private": private, "gated": gated, "siblings": siblings}))
         }
         "refs" => {
