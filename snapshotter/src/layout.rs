@@ -9,6 +9,7 @@
 //!       unfinished/                            a mark for each image name whose download has not ended
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
+//!       snapshots/<id>/declared                a client has labelled this unpacked layer as a bootstrap
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images

@@ -338,7 +338,12 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::update`].
     pub async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.update(&key, &labels, &fields)).await
+        self.blocking(move |inner| {
+            let before = inner.meta.stat(&key)?;
+            let after = inner.meta.update(&key, &labels, &fields)?;
+            admission::note_update(&inner.layout, &before, &after).map(|()| after)
+        })
+        .await
     }
 
     /// Returns the snapshots that match one of the filters, sorted by key.

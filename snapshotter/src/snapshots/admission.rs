@@ -9,7 +9,7 @@
 //! | eStargz | its blob and table of contents | it is checked against its diff ID |
 //! | the top of a detected image | the repository or index in which the Nydus image was found | the same |
 //! | Nydus data without a bootstrap above, or an unpacked layer whose files belie its kind | annotations | it is refused: no diff ID covers annotations |
-//! | a Nydus bootstrap, which hides all below it | its annotation | the same |
+//! | a Nydus bootstrap, which hides all below it | its annotation | the same, unless a client has labelled the unpacked layer |
 //! | a bootstrap without chunk digests | the registry of the first pull | it is refused |
 //!
 //! The others need no look at any image: indexes have computed their diff IDs.
@@ -17,14 +17,16 @@
 mod repository;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
-use nydus_host::text;
+use nydus_host::{private, text};
 use nydus_registry::registry::Reference;
 
 use super::plain::{self, Detected, Verdict};
 use super::{Inner, Result, Snapshots};
 use crate::daemons::bootstrap::{self, Holds};
 use crate::labels::{self, Content};
+use crate::layout::Layout;
 use crate::meta::Record;
 use crate::repositories::{Description, Listed, ScannedImage, Unlisted, chain, chain_id, name_of};
 use crate::status::SnapshotError;
@@ -53,6 +55,8 @@ enum Basis {
         is_evident: bool,
         /// Whether only its registry vouches for the data.
         is_unverified: bool,
+        /// See [`note_update`].
+        is_declared: bool,
     },
     Estargz {
         parent: Option<String>,
@@ -87,7 +91,7 @@ impl Snapshots {
         let namespace = namespace_of(key);
         let images = match &layers[..] {
             [] => return Ok(()),
-            [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false }, .. }, _)] => {
+            [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false, .. }, .. }, _)] => {
                 self.images_for_bootstrap(layer, namespace).await
             }
             _ => self.inner.daemons.repositories().current_images().await,
@@ -100,7 +104,7 @@ impl Snapshots {
             if labels::content(&layer.record.labels) == Content::Bootstrap {
                 self.confirm_repository(&layer, listed).await?;
             }
-            if let Basis::Bootstrap { is_evident, is_unverified } = layer.basis {
+            if let Basis::Bootstrap { is_evident, is_unverified, .. } = layer.basis {
                 if (is_unverified || !is_evident) && matches!(images, Err(Unlisted::Failing)) {
                     return Err(SnapshotError::Unavailable(format!(
                         "containerd does not list the images that share the layer {} of {}: try again",
@@ -217,7 +221,8 @@ impl Inner {
                         (Content::Bootstrap, Holds::OnlyBootstrap) => {
                             let outline = self.daemons.outline(record.id);
                             let is_evident = has_any_layer(&chain_ids[at + 1..], &outline.layers);
-                            Some(Basis::Bootstrap { is_evident, is_unverified: outline.is_unverified })
+                            let is_declared = declared_mark(&self.layout, record.id).exists();
+                            Some(Basis::Bootstrap { is_evident, is_unverified: outline.is_unverified, is_declared })
                         }
                         _ => None,
                     }
@@ -258,6 +263,7 @@ impl Unproved {
     fn agrees(&self, image: &ScannedImage, layer: &Description) -> bool {
         let own = &self.record.labels;
         match &self.basis {
+            Basis::Bootstrap { is_declared: true, .. } if layer.content == Content::Files => true,
             Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. } => layer.content == labels::content(own),
             Basis::Estargz { parent } => {
                 layer.content == Content::Files
@@ -294,6 +300,19 @@ impl Unproved {
             removal(&[&parties.agreeing, &parties.differing])
         )
     }
+}
+
+/// Marks a layer that an update has made a bootstrap. Annotations reach only new snapshots, so that is a client's word and no image's.
+pub(super) fn note_update(layout: &Layout, before: &Record, after: &Record) -> Result<()> {
+    if labels::content(&before.labels) != Content::Files || labels::content(&after.labels) != Content::Bootstrap {
+        return Ok(());
+    }
+    let mark = declared_mark(layout, after.id);
+    private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
+}
+
+fn declared_mark(layout: &Layout, id: u64) -> PathBuf {
+    layout.snapshot(id).join("declared")
 }
 
 /// Whether one of `digests` is the diff ID of a layer with one of `chain_ids`, which begin with the topmost. A data layer is not

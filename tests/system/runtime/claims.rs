@@ -479,6 +479,29 @@ async fn annotation_chooses_no_repository() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn operator_can_label_an_unpacked_bootstrap() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-labelled", &[])? else { return Ok(()) };
+    let label = |layers: &[Layer]| {
+        fixture.ctr(
+            CRI,
+            &["snapshots", "--snapshotter", "nydus", "label", &chain_id(layers), &format!("{BOOTSTRAP}=true")],
+        )
+    };
+    let layers = fixture.raw_image("right")?;
+    fixture.push("app", &layers).await?;
+    let bare = [Layer { annotations: BTreeMap::new(), ..layers[1].clone() }];
+    fixture.deploy("app", &bare).await?;
+    label(&bare)?;
+    ensure!(fixture.read(&bare)? == "right");
+
+    // An update that only repeats an image's annotation settles no dispute.
+    fixture.deploy("annotated", &layers).await?;
+    fixture.deploy("stripped", &[layers[0].clone(), bare[0].clone()]).await?;
+    label(&layers)?;
+    fixture.ensure_refused(CRI, &layers, "annotated", "another image contradicts")
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_that_names_its_base_is_disputed_too() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-stripped", &[])? else { return Ok(()) };
     let layers = fixture.raw_image("right")?;
