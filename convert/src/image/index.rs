@@ -5,11 +5,11 @@
 
 mod check;
 mod format;
+mod merged;
 pub(crate) mod published;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -17,19 +17,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nydus_host::{private, text};
-use nydus_rafs::blob::table::BlobTable;
-use nydus_rafs::blob::write::{Form, Sealed};
-use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, Compressor, Digest};
+use nydus_rafs::{Bootstrap, Digest};
 use serde::Serialize;
 
-use crate::bootstrap::{self, Blob, Style};
 use crate::hashing::Hashing;
-use crate::layer::{Layer, Rules};
 use crate::nydusify::bundle;
-use crate::overlay;
-use crate::recipe::Recipe;
 pub use check::check;
 use format::Index;
+pub(crate) use merged::Merged;
 
 /// Bytes of a command's heap.
 const MAX_MEMORY: u64 = 4 << 30;
@@ -95,43 +90,12 @@ fn read(path: &Path) -> anyhow::Result<Index> {
 
 /// Writes the bootstrap of layers, lowest first, and their chunk tables into the directory `output`.
 pub fn merge(sources: &[Source], output: &Path) -> anyhow::Result<()> {
-    ensure!(u16::try_from(sources.len()).is_ok(), "at most 65,535 layers can be merged");
-    let (mut layers, mut blobs, mut canonical, mut first) = (Vec::new(), Vec::new(), Vec::new(), HashMap::new());
-    for (number, source) in (0..).zip(sources) {
-        let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-        let (layer, blob) = load(source, rules, output).with_context(|| format!("layer sha256:{}", source.layer))?;
-        layers.push(layer);
-        blobs.push(blob);
-        canonical.push(*first.entry(source.layer).or_insert(number));
-    }
-    let (mut tree, mut used) = (overlay::merge(layers)?.tree, Vec::new());
-    for number in bootstrap::number_blobs(&mut tree, &canonical, &[]) {
-        let (info, chunks) = blobs[usize::from(number)].as_ref().context("a file refers to a layer without data")?;
-        used.push(Blob { info: info.clone(), chunks });
-    }
-    let recipe = Recipe { compressor: Compressor::Gzip, algorithm: Algorithm::Sha256, ..Recipe::default() };
-    let mut boot = bootstrap::write(output, &tree, &used, recipe, &[], Style { merged: true, ..Style::default() })?;
-    let path = output.join(BOOTSTRAP);
-    let written = create(&path).and_then(|mut file| io::copy(&mut boot.read()?, &mut file));
-    written.with_context(|| format!("writing {}", path.display()))?;
-    // No layer may be skipped for a bootstrap that nydusd would refuse.
-    super::open(&path).map(drop)
+    merge_with_prefetch(sources, &[], output)
 }
 
-type LayerBlob = (BlobInfo, Vec<Chunk>);
-
-/// Returns a layer's tree and blob, and writes its chunk table.
-fn load(source: &Source, rules: Rules, output: &Path) -> anyhow::Result<(Layer, Option<LayerBlob>)> {
-    let index = read(&source.path)?;
-    ensure!((index.layer(), index.diff_id()) == (source.layer, source.diff_id), "its index is that of another layer");
-    let ((layer, reference), mut table) = (index.unpack(rules)?, Vec::new());
-    let mut sealed = Sealed::reference_with(&mut table, Form::Plain, reference, Compressor::None)?;
-    let (Some(info), chunks) = (sealed.info().cloned(), sealed.take_chunks()) else { return Ok((layer, None)) };
-    let (path, file) = (output.join(BlobTable::file_name(&info.table_object())), BlobTable::to_file(&info, &table)?);
-    drop(table);
-    BlobTable::of_file(&info, &file)?;
-    private::write(&path, file).with_context(|| format!("writing {}", path.display()))?;
-    Ok((layer, Some((info, chunks))))
+/// Like [`merge`], with these files as the prefetch table.
+pub fn merge_with_prefetch(sources: &[Source], prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
+    Merged::of(sources, output)?.write(prefetch, output)
 }
 
 /// Writes the files of the bootstrap layer `digest` into the directory `output`.

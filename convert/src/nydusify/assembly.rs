@@ -9,9 +9,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
-use nydus_rafs::tree::ChunkRef;
-use nydus_rafs::verified::Decoder;
-use nydus_rafs::{BlobInfo, ChunkTable, Digest, NodeId, NodeKind, Tree};
+use nydus_rafs::{BlobInfo, ChunkTable, Digest};
 
 use super::base::Base;
 use super::blob_file::BlobFile;
@@ -50,55 +48,6 @@ pub(super) enum Prefetch<'p> {
     Paths(&'p [PathBuf]),
     /// The files that this command reads at startup.
     Startup(&'p predict::Command),
-}
-
-/// Reads the image's files from the spooled blobs.
-struct SpooledContents<'m> {
-    tree: &'m Tree,
-    blobs: &'m [ImageBlob],
-    chunk_size: u64,
-    /// The last chunk that was read: headers are read in small parts.
-    last: Option<(ChunkRef, Vec<u8>)>,
-    /// A blob number and its decoder.
-    decoder: (u16, Decoder),
-    /// A failed read, which must not pass as another prediction.
-    error: Option<anyhow::Error>,
-}
-
-impl SpooledContents<'_> {
-    fn chunk(&mut self, reference: ChunkRef) -> Option<&[u8]> {
-        if self.last.as_ref().is_none_or(|(last, _)| *last != reference) {
-            let blob = self.blobs.get(usize::from(reference.blob))?;
-            let chunk = blob.chunks.all().get(usize::try_from(reference.chunk.0).ok()?)?;
-            let chunk = Some(chunk).filter(|chunk| chunk.index == reference.chunk)?;
-            let file = blob.built.as_ref().filter(|_| !blob.info.has(features::SEPARATE) && self.error.is_none())?;
-            let stored = file.read(chunk.stored.clone()).map_err(|error| self.error = Some(error)).ok()?;
-            if self.decoder.0 != reference.blob {
-                self.decoder = (reference.blob, Decoder::default());
-            }
-            self.last = Some((reference, self.decoder.1.decode(chunk, &stored).ok()?.into_bytes()));
-        }
-        self.last.as_ref().map(|(_, plain)| plain.as_slice())
-    }
-}
-
-impl predict::Contents for SpooledContents<'_> {
-    fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
-        let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else { return None };
-        let range = range.start..range.end.min(*size);
-        let mut bytes = Vec::new();
-        let mut at = range.start;
-        while at < range.end {
-            let number = usize::try_from(at / self.chunk_size).ok()?;
-            let chunk_size = self.chunk_size;
-            let plain = self.chunk(*chunks.get(number)?)?;
-            let from = usize::try_from(at % chunk_size).ok()?;
-            let to = usize::try_from(range.end - number as u64 * chunk_size).ok()?.min(plain.len());
-            bytes.extend_from_slice(plain.get(from..to).filter(|part| !part.is_empty())?);
-            at = range.start + bytes.len() as u64;
-        }
-        Some(bytes)
-    }
 }
 
 /// Merges the layers and writes the bootstrap layer to `out`. The blobs of `base` are those of `dictionary`.
@@ -153,15 +102,11 @@ pub(super) fn merge(
     let prefetch = match prefetch {
         Prefetch::Paths(paths) => paths,
         Prefetch::Startup(command) => {
-            let chunk_size = u64::from(recipe.chunk_size);
-            let decoder = (0, Decoder::default());
-            let mut contents =
-                SpooledContents { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder, error: None };
-            predicted = predict::predict(&merged.tree, command, &mut contents);
-            if let Some(error) = contents.error {
-                return Err(error.context("predicting the startup files"));
-            }
-            tracing::debug!(files = predicted.len(), "startup files predicted");
+            let mut read = |number: usize, range: Range<u64>| {
+                let ImageBlob { info, built, .. } = &used[number];
+                built.as_ref().filter(|_| !info.has(features::SEPARATE)).map(|file| file.read(range)).transpose()
+            };
+            predicted = predict::from_blobs(&merged.tree, &entries, recipe.chunk_size, command, &mut read)?;
             &predicted
         }
     };

@@ -2,6 +2,8 @@
 //!
 //! The artifact becomes visible only after its indexes have been read back and merged, as a node does.
 
+mod startup;
+
 use std::collections::HashSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, Statement};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, StartupFiles, Statement};
 
 use super::download;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
@@ -25,8 +27,9 @@ use super::referrers::Repository;
 use super::retry::{MAX_ATTEMPTS, retry_delay};
 use super::store::Blobs;
 use crate::image::index::published::{Pass, needs_recompression};
-use crate::image::index::{Source, merge};
+use crate::image::index::{Merged, Source};
 use crate::oci::{Descriptor, names};
+use crate::prefetch::predict::Command;
 
 /// Layers that are read at once. Each takes a core.
 const CONCURRENCY: usize = 4;
@@ -87,6 +90,7 @@ pub async fn index(
             key,
             scratch: scratch.path(),
             progress,
+            command: Command::of(&config),
             has_built: false.into(),
         };
         let diff_ids = fetch::diff_ids(&config, found.manifest.layers.len())?;
@@ -112,7 +116,9 @@ struct Run<'r> {
     key: &'r SigningKey,
     scratch: &'r Path,
     progress: &'r Progress,
-    /// Whether a layer had to be read.
+    /// What the image runs.
+    command: Option<Command>,
+    /// Whether a blob had to be made.
     has_built: AtomicBool,
 }
 
@@ -133,9 +139,11 @@ impl Run<'_> {
         let mut statements: Vec<Statement> =
             futures::stream::iter(&distinct).map(layer).buffer_unordered(CONCURRENCY).try_collect().await?;
         statements.sort_by_key(|statement| statement.layer);
-        self.merge(&found.manifest.layers, diff_ids, &statements).await?;
+        let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
+        let startup = self.startup_files(&subject.digest, merged, earlier).await?;
 
-        let bytes = Bytes::from(signed_index::manifest(&serde_json::to_value(&subject)?, &statements, self.key));
+        let bytes =
+            Bytes::from(signed_index::manifest(&serde_json::to_value(&subject)?, &statements, startup, self.key));
         let was_there = before.as_ref() == Some(&bytes);
         // A registry with immutable tags refuses even the same manifest.
         if !was_there {
@@ -191,6 +199,10 @@ impl Run<'_> {
             self.destination.push(&descriptor(blob).digest, blob.size, &Arc::new(file)).await?;
         }
         self.read_back(&statement).await?;
+        if let Some(chunks) = statement.chunks {
+            bar.set_status("reading back");
+            self.verify(chunks).await?;
+        }
         bar.end(if statement.chunks.is_some() { "indexed and recompressed" } else { "indexed" });
         Ok(statement)
     }
@@ -228,7 +240,49 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn merge(&self, layers: &[Descriptor], diff_ids: &[String], statements: &[Statement]) -> anyhow::Result<()> {
+    /// Fails unless the registry's copy of a blob has its digest.
+    async fn verify(&self, blob: Blob) -> anyhow::Result<()> {
+        // Without a reader, the bytes are only hashed.
+        let (sender, _) = download::channel();
+        let fetched =
+            download::fetch(self.destination.location.clone(), descriptor(blob), sender, LayerBar::hidden()).await;
+        fetched.with_context(|| {
+            format!("reading the artifact's blob sha256:{} back; if it is damaged, delete it first", blob.digest)
+        })
+    }
+
+    /// Leaves the list of the image's startup files in the registry, unless none can be predicted.
+    async fn startup_files<'i>(
+        &self,
+        image: &'i str,
+        merged: Merged,
+        earlier: &Manifest,
+    ) -> anyhow::Result<Option<StartupFiles<'i>>> {
+        if let Some(files) = StartupFiles::verified(earlier, image, &[self.key.public()]) {
+            match self.verify(files.list).await {
+                Ok(()) => return Ok(Some(files)),
+                Err(error) => tracing::warn!("the startup files are predicted again: {error:#}"),
+            }
+        }
+        let Some(command) = self.command.clone() else { return Ok(None) };
+        let blobs = Blobs::Beside(self.destination.location.clone());
+        let bytes = startup::list(merged, command, &blobs, self.scratch.to_owned()).await?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        self.has_built.store(true, Ordering::Relaxed);
+        let list = Blob { digest: Algorithm::Sha256.digest(&bytes), size: bytes.len() as u64 };
+        self.destination.push_bytes(&descriptor(list).digest, bytes.into()).await?;
+        self.verify(list).await?;
+        Ok(Some(StartupFiles { image, list }))
+    }
+
+    async fn merge(
+        &self,
+        layers: &[Descriptor],
+        diff_ids: &[String],
+        statements: &[Statement],
+    ) -> anyhow::Result<Merged> {
         let mut sources = Vec::new();
         for (listed, stated) in layers.iter().zip(diff_ids) {
             let layer = sha256(&listed.digest)?;
@@ -240,7 +294,11 @@ impl Run<'_> {
             sources.push(Source { layer, diff_id, path: self.path(layer) });
         }
         let output = self.scratch.to_owned();
-        tokio::task::spawn_blocking(move || merge(&sources, &output)).await.context("the merging task failed")?
+        let merge = move || {
+            let merged = Merged::of(&sources, &output)?;
+            merged.write(&[], &output).map(|()| merged)
+        };
+        tokio::task::spawn_blocking(merge).await.context("the merging task failed")?
     }
 
     /// Returns when the artifact is among the referrers. Another client may overwrite the list of a registry without the referrers API.

@@ -3,6 +3,7 @@
 //! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths that are not in the
 //! image are ignored when the bootstrap is written.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io::{self, BufRead};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -17,6 +18,7 @@ use nydus_host::{input, text};
 /// If the input cannot be read, or is longer than 16 MiB.
 pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
     let mut patterns: Vec<PathBuf> = Vec::new();
+    let mut taken: HashSet<PathBuf> = HashSet::new();
     let bytes = input::read_stream(input, input::MAX_LIST)?;
     // Paths need not be UTF-8.
     let decoded = text::decode(&bytes);
@@ -31,7 +33,8 @@ pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
         }
         let parts = crate::path::clean(line);
         let pattern: PathBuf = [OsString::from("/")].into_iter().chain(parts).collect();
-        if !patterns.iter().any(|earlier| pattern.starts_with(earlier)) {
+        if !pattern.ancestors().any(|path| taken.contains(path)) {
+            taken.insert(pattern.clone());
             patterns.push(pattern);
         }
     }

@@ -12,6 +12,7 @@ mod files;
 mod javascript;
 mod python;
 mod shell;
+mod stored;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -22,6 +23,7 @@ use nydus_rafs::{NodeId, NodeKind, Tree, elf};
 pub use command::Command;
 use files::Files;
 use python::Python;
+pub(crate) use stored::from_blobs;
 
 /// The limits of references per file, and of queued references.
 const MAX_REFERENCES: usize = 4000;

@@ -1,7 +1,8 @@
 //! The artifact with the signed layer indexes of an image. It refers to the image's manifest.
 //!
 //! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for each blob of
-//! recompressed chunks. A signature states a fact about one layer, which holds in any image. Nothing else in the artifact is trusted.
+//! recompressed chunks. A signature states a fact about one layer, which holds in any image. A last layer may list the files
+//! that the image reads at its start, with a signature of its own. Nothing else in the artifact is trusted.
 
 mod keys;
 
@@ -19,6 +20,7 @@ pub const ARTIFACT_TYPE: &str = "application/vnd.shoal.layer-indexes.v1+json";
 pub const CONFIG: &[u8] = b"{}";
 pub const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
 pub const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
+const STARTUP_TYPE: &str = "application/vnd.shoal.startup-files.v1";
 /// The annotation of the artifact with [`PublicKey::id`].
 pub const KEY: &str = "vnd.shoal.index.key";
 const LAYER: &str = "vnd.shoal.index.layer";
@@ -88,10 +90,46 @@ impl Statement {
     }
 }
 
+/// The files that an image reads at its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StartupFiles<'i> {
+    /// The digest of the image's manifest.
+    pub image: &'i str,
+    /// Their paths, one a line.
+    pub list: Blob,
+}
+
+impl<'i> StartupFiles<'i> {
+    fn message(&self) -> String {
+        let Self { image, list: Blob { digest, size } } = self;
+        format!("shoal startup files 1\nimage {image}\nlist sha256:{digest} {size}\n")
+    }
+
+    fn descriptor(&self, key: &SigningKey) -> Value {
+        let mut list = self.list.descriptor(STARTUP_TYPE);
+        list["annotations"] = json!({SIGNATURE: key.sign(&self.message())});
+        list
+    }
+
+    /// Returns those of an artifact, if one of `keys` has signed them for this image.
+    pub fn verified(artifact: &Manifest, image: &'i str, keys: &[PublicKey]) -> Option<Self> {
+        let list = artifact.layers.iter().find(|blob| blob.media_type == STARTUP_TYPE)?;
+        let files = Self { image, list: Blob::of(list)? };
+        let signature = list.annotation(SIGNATURE)?;
+        keys.iter().any(|key| key.has_signed(&files.message(), signature)).then_some(files)
+    }
+}
+
 /// Returns the manifest of the artifact. It has no time, so a repetition gives the same bytes.
-pub fn manifest(subject: &Value, statements: &[Statement], key: &SigningKey) -> Vec<u8> {
+pub fn manifest(
+    subject: &Value,
+    statements: &[Statement],
+    startup: Option<StartupFiles<'_>>,
+    key: &SigningKey,
+) -> Vec<u8> {
     let config = Blob { digest: Algorithm::Sha256.digest(CONFIG), size: CONFIG.len() as u64 };
-    let layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
+    let mut layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
+    layers.extend(startup.map(|files| files.descriptor(key)));
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -157,8 +195,23 @@ mod tests {
     }
 
     #[test]
+    fn startup_files_are_signed_for_one_image() {
+        let files = StartupFiles { image: "sha256:ab", list: STATEMENT.index };
+        let digest = "3".repeat(64);
+        assert_eq!(files.message(), format!("shoal startup files 1\nimage sha256:ab\nlist sha256:{digest} 5001\n"));
+        let honest = String::from_utf8(manifest(&json!({}), &[], Some(files), &key(1))).unwrap();
+        let read = |text: &str, image, signer| {
+            StartupFiles::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
+        };
+        assert_eq!(read(&honest, files.image, 1), Some(files));
+        assert_eq!(read(&honest, files.image, 2), None);
+        assert_eq!(read(&honest, "sha256:cd", 1), None);
+        assert_eq!(read(&honest.replace(&digest, &"9".repeat(64)), files.image, 1), None);
+    }
+
+    #[test]
     fn signature_covers_every_field() {
-        let honest = String::from_utf8(manifest(&json!({}), &[STATEMENT], &key(1))).unwrap();
+        let honest = String::from_utf8(manifest(&json!({}), &[STATEMENT], None, &key(1))).unwrap();
         let read = |text: &str, keys: &[PublicKey]| {
             let artifact = serde_json::from_str(text).unwrap();
             [STATEMENT.layer, Digest([0x99; 32])]

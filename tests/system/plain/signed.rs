@@ -3,6 +3,7 @@
 mod forgeries;
 mod large;
 mod publishing;
+mod startup;
 
 use std::os::unix::fs::FileExt as _;
 
@@ -45,6 +46,15 @@ fn storage(site: &Site, below: &str) -> std::path::PathBuf {
 fn blobs<'a>(artifact: &'a Value, kind: &str) -> Vec<&'a str> {
     let layers = artifact["layers"].as_array().into_iter().flatten();
     layers.filter(|it| it["mediaType"].to_string().contains(kind)).filter_map(|it| it["digest"].as_str()).collect()
+}
+
+fn damage_chunks(site: &Site, artifact: &Value) -> Result<()> {
+    for blob in blobs(artifact, "chunks") {
+        let hex = blob.trim_start_matches("sha256:");
+        let path = storage(site, &format!("blobs/sha256/{hex:.2}/{hex}/data"));
+        std::fs::File::options().write(true).open(path)?.write_all_at(b"damage", 5000)?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,11 +194,7 @@ async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result
     let image = site.push("app", &[shell()?, noise("data", 1, 3 * MIB)?]).await?.replace("app:1", "app:zstd");
     push_as_zstd(&client, "app", "1").await?;
     key.index(&image)?;
-    for blob in blobs(&artifact(&client, "app", "zstd").await?.1, "chunks") {
-        let hex = blob.trim_start_matches("sha256:");
-        let path = storage(&site, &format!("blobs/sha256/{hex:.2}/{hex}/data"));
-        std::fs::File::options().write(true).open(path)?.write_all_at(b"damage", 5000)?;
-    }
+    damage_chunks(&site, &artifact(&client, "app", "zstd").await?.1)?;
     let list = client.manifest("app", "zstd").await?.digest.replace(':', "-");
     std::fs::remove_dir_all(storage(&site, &format!("repositories/app/_manifests/tags/{list}")))?;
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;

@@ -1,10 +1,13 @@
 //! The flags of `nydus-image index`, which only the snapshotter runs.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use clap::Subcommand;
 use nydus_convert::image::index::{self, Source};
+use nydus_convert::prefetch::patterns;
+use nydus_host::input;
 use nydus_rafs::Digest;
 
 #[derive(Debug, Subcommand)]
@@ -26,6 +29,9 @@ pub(crate) enum Index {
         /// Directory for the bootstrap and the chunk tables
         #[arg(long)]
         output: PathBuf,
+        /// File with the paths for the prefetch table, one a line
+        #[arg(long, value_name = "FILE")]
+        prefetch_files: Option<PathBuf>,
         /// The sha256 of each layer and of its tar, and its index
         #[arg(value_name = "LAYER:TAR:FILE", required = true, value_parser = source)]
         sources: Vec<Source>,
@@ -67,13 +73,21 @@ fn source(text: &str) -> Result<Source, &'static str> {
     parse().ok_or("give two digests of 64 hex digits and a path, separated by colons")
 }
 
+fn read_paths(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let paths = input::read(path, input::MAX_LIST).and_then(|list| patterns::read(&list[..]));
+    paths.with_context(|| format!("reading {}", path.display()))
+}
+
 pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
     index::limit_process(matches!(command, Index::Build { idle: true, .. }))?;
     match command {
         Index::Build { output, compare, .. } => {
             Ok(serde_json::to_writer(out, &index::build(io::stdin().lock(), &output, compare.as_deref())?)?)
         }
-        Index::Merge { output, sources } => index::merge(&sources, &output),
+        Index::Merge { output, prefetch_files, sources } => {
+            let prefetch = prefetch_files.as_deref().map(read_paths).transpose()?;
+            index::merge_with_prefetch(&sources, &prefetch.unwrap_or_default(), &output)
+        }
         Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
         Index::Check { bootstrap, chain_id, layers } => {
             Ok(serde_json::to_writer(out, &index::check(io::stdin(), &layers, chain_id, &bootstrap)?)?)

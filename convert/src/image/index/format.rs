@@ -24,7 +24,7 @@ use crate::zran::Spacing;
 
 const MAGIC: &[u8; 8] = b"shoalix1";
 const MAGIC_WITH_HOLDER: &[u8; 8] = b"shoalix2";
-const CHUNK_SIZE: u32 = 1 << 20;
+pub(super) const CHUNK_SIZE: u32 = 1 << 20;
 /// Stored and plain bytes between two seek points, all of which a read may have to fetch and inflate.
 const MAX_SPAN: (u32, u32) = (8 << 20, 64 << 20);
 /// Uncompressed bytes of an index.

@@ -1,6 +1,9 @@
 use std::io::Write as _;
 
+use nydus_rafs::Algorithm;
+
 use super::*;
+use crate::layer::Rules;
 use crate::layer::reference::Reading;
 use crate::tar::builder::{TarBuilder, item};
 use crate::zran::Spacing;

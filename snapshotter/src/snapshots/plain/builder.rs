@@ -14,7 +14,7 @@ use tokio::process::{ChildStdin, Command};
 
 use super::PlainImages;
 use super::copies::LayerCopy;
-use super::stack::{Layer, index_in};
+use super::stack::{Layer, index_in, startup_files_in};
 use crate::snapshots::estargz::{IndexError, error_summary};
 
 /// A pull waits for a merge.
@@ -71,6 +71,10 @@ impl PlainImages {
     pub(super) async fn merge(&self, layers: &[Layer], directory: &Path, output: &Path) -> Result<()> {
         let mut command = self.command("merge")?;
         command.arg("--output").arg(output);
+        let startup_files = startup_files_in(directory);
+        if tokio::fs::try_exists(&startup_files).await? {
+            command.arg("--prefetch-files").arg(startup_files);
+        }
         for Layer { digest, diff_id, .. } in layers {
             command.arg(format!("{digest}:{diff_id}:{}", index_in(directory, digest).display()));
         }

@@ -106,10 +106,7 @@ pub async fn forecast(
     let by_signature = async {
         ensure!(!settings.plain.index_keys.is_empty(), NotLazy::Off);
         let route = route.context(NotLazy::Unasked)?;
-        let layers = signed::find(&settings.plain.index_keys, route, &pulled).await?;
-        let indexes = cluster::claims_of(&layers).into_values().map(|claim| claim.sha256.clone());
-        let readable = check_readable(route, indexes.chain(blobs_of(&layers)).collect()).await;
-        readable.context("checking its blobs; `nydusify index` restores those of its artifact")
+        signed::forecast(&settings.plain.index_keys, route, &pulled).await
     };
     let Err(unsigned) = by_signature.await else { return Ok("by its signed layer indexes") };
     forecast_unsigned(settings, route, image, &pulled).await.map_err(|other| NotLazy::from(unsigned).or(other))

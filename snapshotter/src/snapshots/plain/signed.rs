@@ -10,14 +10,16 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_control::socket::plain::Claim;
-use nydus_registry::Route;
+use nydus_host::text;
+use nydus_rafs::Sha256;
 use nydus_registry::image::Manifest;
-use nydus_registry::signed_index::{Candidates, PublicKey, Statement, tag};
+use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, Statement, tag};
+use nydus_registry::{Route, Urgency};
 
 use super::cluster::claims_of;
 use super::manifest::Pulled;
-use super::stack::{Layer, Staged, index_in, layers_of};
-use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking};
+use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_in};
+use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking, check_readable};
 use crate::labels::{self, Labels};
 use crate::meta::Record;
 use crate::snapshots::downloads::fetch_sized;
@@ -30,6 +32,12 @@ const CONCURRENCY: usize = 16;
 /// Keys whose artifacts are looked for by their tags.
 const MAX_TAGS: usize = 4;
 
+/// What an artifact says about an image, with valid signatures.
+struct Signed {
+    layers: Vec<Layer>,
+    startup_files: Option<Blob>,
+}
+
 pub(super) async fn stage(
     images: &PlainImages,
     pulled: &Pulled,
@@ -41,7 +49,7 @@ pub(super) async fn stage(
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
-    let layers = find(keys, &route, pulled).await?;
+    let Signed { layers, startup_files } = find(keys, &route, pulled).await?;
     let staged = Staged::new(&images.tools.scratch, &layers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
@@ -63,6 +71,8 @@ pub(super) async fn stage(
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
     };
+    let fetch =
+        async { tokio::try_join!(fetch, fetch_startup_files(&route, startup_files, &staged)).map(|((), ())| ()) };
     images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await?;
     staged.sync().await
 }
@@ -70,6 +80,48 @@ pub(super) async fn stage(
 async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()> {
     let fetched = fetch_sized(route, &claim.sha256.parse()?, claim.size, &staged.index(&claim.layer)).await;
     fetched.with_context(|| format!("fetching the signed index of its layer sha256:{}", claim.layer))
+}
+
+/// The list is only a hint, so the image is lazy without it too.
+async fn fetch_startup_files(route: &Route, list: Option<Blob>, staged: &Staged) -> Result<()> {
+    let Some(Blob { digest, size }) = list else { return Ok(()) };
+    let path = startup_files_in(staged.path());
+    let partial = path.with_extension("partial");
+    match promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial))).await.flatten() {
+        Ok(()) => tokio::fs::rename(partial, &path).await.with_context(|| format!("writing {}", path.display()))?,
+        Err(error) => {
+            tracing::warn!(error = text::report(&*error), "an image starts without its list of startup files");
+        }
+    }
+    Ok(())
+}
+
+/// Fails as [`stage`] would on a node without the image's layers, but stores nothing.
+pub(super) async fn forecast(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<()> {
+    let layers = find(keys, route, pulled).await?.layers;
+    let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
+    let indexes = futures::stream::iter(checks).buffer_unordered(CONCURRENCY).try_collect::<()>();
+    let checked = tokio::try_join!(indexes, check_readable(route, blobs_of(&layers)));
+    checked.map(drop).context("checking its blobs; `nydusify index` restores those of its artifact")
+}
+
+async fn check_index(route: &Route, claim: &Claim) -> Result<()> {
+    let mut stream = route.stream(&claim.sha256.parse()?, Urgency::Demand).await?;
+    let mut hasher = Sha256::default();
+    let mut size = 0;
+    while size <= claim.size
+        && let Some(bytes) = stream.next().await?
+    {
+        size += bytes.len() as u64;
+        hasher.update(&bytes);
+    }
+    ensure!(
+        hasher.finish().to_string() == claim.sha256,
+        "{} has sent a damaged copy of blob {}",
+        route.place(),
+        claim.sha256
+    );
+    Ok(())
 }
 
 /// Returns the trusted indexes in the snapshot of the layer below.
@@ -89,7 +141,7 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
 /// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without the referrers API.
 ///
 /// The tag of the first key is the quicker way, and works also where a registry refuses or loses the list of referrers.
-pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Vec<Layer>> {
+async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
     let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
     let (first, others) = tags.split_at(tags.len().min(1));
     let tagged = pin!(first_signed(first, NotLazy::Unsigned, keys, route, pulled));
@@ -102,7 +154,7 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
         first_signed(&digests, other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey), keys, route, pulled).await
     });
     match select(tagged, listed).await {
-        Either::Left((Ok(layers), _)) | Either::Right((Ok(layers), _)) => Ok(layers),
+        Either::Left((Ok(found), _)) | Either::Right((Ok(found), _)) => Ok(found),
         // If both fail, the list has the better reason.
         Either::Left((Err(_), listed)) => listed.await,
         Either::Right((Err(reason), tagged)) => tagged.await.or(Err(reason)),
@@ -121,7 +173,7 @@ async fn first_signed(
     keys: &[PublicKey],
     route: &Route,
     pulled: &Pulled,
-) -> Result<Vec<Layer>> {
+) -> Result<Signed> {
     let mut outcome = Err(absent);
     for target in targets {
         let artifact = promptly(Box::pin(route.signed_index(target))).await?.context("reading its signed index")?;
@@ -129,7 +181,9 @@ async fn first_signed(
         let Some(artifact) = artifact else { continue };
         // A malformed one has no valid signature.
         let artifact = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
-        outcome = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
+        let layers: Result<_, _> = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
+        let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
+        outcome = layers.map(|layers| Signed { layers, startup_files });
         if outcome.is_ok() {
             break;
         }

@@ -67,6 +67,11 @@ pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
     directory.join(INDEXES).join(layer)
 }
 
+/// Returns the list from which a merge makes the prefetch table. Only a staged image can have one.
+pub(super) fn startup_files_in(directory: &Path) -> PathBuf {
+    directory.join("startup-files")
+}
+
 /// Returns the layers up to that of a snapshot. Blocks.
 pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> {
     let (mut layers, own) = image_of(layout, record)?;

@@ -63,6 +63,8 @@ async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()>
                 _ => attach(&client, &own).await?,
             }
         }
+        let forecast = doctor(&node, Some(&image))?;
+        ensure!(forecast.contains(reason), "{case}: {forecast}");
         node.cri().await?.pull(&image).await?;
         let log = node.snapshotter.log();
         let lines = Vec::from_iter(log.lines().filter(|line| line.contains("not read lazily")));

@@ -29,6 +29,21 @@ async fn repetition_reads_no_layer_and_mends_what_was_changed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn chunks_that_the_registry_has_damaged_are_not_signed() -> Result<()> {
+    let Some(site) = Site::new("signed-rotten")? else { return Ok(()) };
+    let client = client(&site)?;
+    let image = site.push("app", &[noise("a", 1, MIB)?]).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client, "app", "1").await?;
+    key(&site, "old")?.index(&image)?;
+    let before = artifact(&client, "app", "zstd").await?;
+    damage_chunks(&site, &before.1)?;
+    let error = key(&site, "new")?.index(&image).err().context("it has signed them")?.to_string();
+    ensure!(error.contains("digest mismatch") && error.contains(blobs(&before.1, "chunks")[0]), "{error}");
+    ensure!(artifact(&client, "app", "zstd").await? == before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_platform_and_key_has_an_artifact_which_a_copy_takes_along() -> Result<()> {
     let Some(site) = Site::new("signed-copy")? else { return Ok(()) };
     let client = client(&site)?;

@@ -1,0 +1,107 @@
+//! The files of an image, from the indexes of its layers.
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use nydus_host::private;
+use nydus_rafs::blob::table::BlobTable;
+use nydus_rafs::blob::write::{Form, Sealed};
+use nydus_rafs::{Algorithm, BlobInfo, Chunk, Compressor, Tree};
+
+use super::format::CHUNK_SIZE;
+use super::{BOOTSTRAP, Source, create, read};
+use crate::bootstrap::{self, Blob, Style};
+use crate::layer::{Layer, Rules};
+use crate::overlay;
+use crate::prefetch::predict::{self, Command};
+use crate::recipe::Recipe;
+
+type LayerBlob = (BlobInfo, Vec<Chunk>);
+
+pub(crate) struct Merged {
+    tree: Tree,
+    /// By their numbers in the tree.
+    blobs: Vec<LayerBlob>,
+}
+
+impl Merged {
+    /// Merges layers, lowest first, and writes their chunk tables into the directory `output`.
+    pub(crate) fn of(sources: &[Source], output: &Path) -> anyhow::Result<Self> {
+        ensure!(u16::try_from(sources.len()).is_ok(), "at most 65,535 layers can be merged");
+        let mut layers = Vec::new();
+        let mut blobs = Vec::new();
+        let mut canonical = Vec::new();
+        let mut first = HashMap::new();
+        for (number, source) in (0..).zip(sources) {
+            let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
+            let (layer, blob) =
+                load(source, rules, output).with_context(|| format!("layer sha256:{}", source.layer))?;
+            layers.push(layer);
+            blobs.push(blob);
+            canonical.push(*first.entry(source.layer).or_insert(number));
+        }
+        let mut tree = overlay::merge(layers)?.tree;
+        let numbers = bootstrap::number_blobs(&mut tree, &canonical, &[]);
+        let used: Option<_> = numbers.into_iter().map(|number| blobs[usize::from(number)].take()).collect();
+        Ok(Self { tree, blobs: used.context("a file refers to a layer without data")? })
+    }
+
+    fn entries(&self) -> Vec<Blob<'_>> {
+        self.blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect()
+    }
+
+    /// Writes the bootstrap into the directory `output`.
+    pub(crate) fn write(&self, prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
+        let recipe = Recipe { compressor: Compressor::Gzip, algorithm: Algorithm::Sha256, ..Recipe::default() };
+        let style = Style { merged: true, ..Style::default() };
+        let mut boot = bootstrap::write(output, &self.tree, &self.entries(), recipe, prefetch, style)?;
+        let path = output.join(BOOTSTRAP);
+        let written = create(&path).and_then(|mut file| io::copy(&mut boot.read()?, &mut file));
+        written.with_context(|| format!("writing {}", path.display()))?;
+        // No layer may be skipped for a bootstrap that nydusd would refuse.
+        crate::image::open(&path).map(drop)
+    }
+
+    /// Predicts the files that `command` reads at its start. `tables` is the directory of the chunk tables.
+    pub(crate) fn into_startup_files(
+        mut self,
+        command: &Command,
+        tables: &Path,
+        mut read: impl FnMut(&BlobInfo, Range<u64>) -> anyhow::Result<Vec<u8>>,
+    ) -> anyhow::Result<Vec<PathBuf>> {
+        // A merge keeps no seek points in memory.
+        for (info, chunks) in &mut self.blobs {
+            let path = table_path(tables, info);
+            let file = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
+            for (chunk, placed) in chunks.iter_mut().zip(BlobTable::of_file(info, &file)?.chunks()) {
+                *chunk = Chunk { digest: chunk.digest, ..placed.clone() };
+            }
+        }
+        let mut read = |number: usize, range: Range<u64>| read(&self.blobs[number].0, range).map(Some);
+        predict::from_blobs(&self.tree, &self.entries(), CHUNK_SIZE, command, &mut read)
+    }
+}
+
+fn table_path(directory: &Path, info: &BlobInfo) -> PathBuf {
+    directory.join(BlobTable::file_name(&info.table_object()))
+}
+
+/// Returns a layer's tree and blob, and writes its chunk table.
+fn load(source: &Source, rules: Rules, output: &Path) -> anyhow::Result<(Layer, Option<LayerBlob>)> {
+    let index = read(&source.path)?;
+    ensure!((index.layer(), index.diff_id()) == (source.layer, source.diff_id), "its index is that of another layer");
+    let (layer, reference) = index.unpack(rules)?;
+    let mut table = Vec::new();
+    let mut sealed = Sealed::reference_with(&mut table, Form::Plain, reference, Compressor::None)?;
+    let Some(info) = sealed.info().cloned() else { return Ok((layer, None)) };
+    let chunks = sealed.take_chunks();
+    let file = BlobTable::to_file(&info, &table)?;
+    drop(table);
+    BlobTable::of_file(&info, &file)?;
+    let path = table_path(output, &info);
+    private::write(&path, file).with_context(|| format!("writing {}", path.display()))?;
+    Ok((layer, Some((info, chunks))))
+}
