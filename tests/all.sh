@@ -18,7 +18,10 @@ tests/setup.sh viewers
 PATH=$PATH:$(tests/setup.sh s3)
 
 outcome=green
-SHOAL_ALL=1 tests/run.py -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED
+# Its bounds are for nodes that get a processor. Beside the other tests they are slow peers, whose pieces are read again.
+alone=egress_stays_bounded_under_faults
+SHOAL_ALL=1 tests/run.py -- --include-ignored --skip $alone 2>&1 | tee "$logs/tests.log" || outcome=RED
+cargo test --workspace --locked --test system -- --ignored $alone 2>&1 | tee -a "$logs/tests.log" || outcome=RED
 tests/k8s/run.sh 2>&1 | tee "$logs/k8s.log" || outcome=RED
 
 {
