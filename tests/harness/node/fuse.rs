@@ -1,5 +1,6 @@
 //! A standalone `nydusd fuse` with one mount point.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -37,18 +38,36 @@ impl Mounted {
 
     /// Has nydusd mount the image as EROFS once it is complete; the inner error is its refusal.
     pub fn erofs(&self) -> Result<Result<Erofs, String>> {
+        /// 16 MiB.
+        const PROGRESS_BLOCKS: u64 = 32 << 10;
         let path = self.path.with_file_name("on-cache");
         std::fs::create_dir_all(&path)?;
         let request = serde_json::json!({"mountpoint": "/", "target": path}).to_string();
-        wait::until("the EROFS mount", || {
+        let ask = || -> Result<ErofsState> {
             let mut curl = Command::new("curl");
             curl.args(["-fsS", "--json", &request, "http://d/api/v1/erofs", "--unix-socket"]).arg(&self.socket);
-            match serde_json::from_str(&run(&mut curl)?)? {
-                ErofsState::Mounted => anyhow::Ok(Some(Ok(Erofs { path: path.clone() }))),
-                ErofsState::Refused(reason) => Ok(Some(Err(reason))),
-                _ => Ok(None),
+            Ok(serde_json::from_str(&run(&mut curl)?)?)
+        };
+        // A large image may take any time, as long as its cache grows.
+        loop {
+            let before = self.cached_blocks()?;
+            let state = wait::until("the EROFS mount", || {
+                let state = ask()?;
+                let is_final = matches!(state, ErofsState::Mounted | ErofsState::Refused(_));
+                anyhow::Ok((is_final || self.cached_blocks()? > before + PROGRESS_BLOCKS).then_some(state))
+            });
+            match state? {
+                ErofsState::Mounted => return Ok(Ok(Erofs { path })),
+                ErofsState::Refused(reason) => return Ok(Err(reason)),
+                ErofsState::Incomplete | ErofsState::Verifying => {}
             }
-        })
+        }
+    }
+
+    fn cached_blocks(&self) -> Result<u64> {
+        let entries = std::fs::read_dir(self.path.with_file_name("cache"))?;
+        // Temporary files go at any time.
+        Ok(entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.blocks()).sum())
     }
 
     fn local_config(blobs: &Path, dir: &Path) -> serde_json::Value {
