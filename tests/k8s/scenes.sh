@@ -153,7 +153,7 @@ scene_broken() {
   uninstalled
   on n3 'mkdir -p /etc/containerd/conf.d; echo "not TOML" >/etc/containerd/conf.d/broken.toml
     sed -i "1a imports = [\"/etc/containerd/conf.d/*.toml\"]" /etc/containerd/config.toml'
-  state() { on n3 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; pidof containerd'; }
+  state() { on n3 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; systemctl show -p MainPID containerd.service'; }
   before=$(state)
   page start/kubernetes Install 2
   await says 'failed on the node' installer_log n3
@@ -566,7 +566,7 @@ advice() { installer_log "$1" | sed -n '/^--- /,/^make these changes/p' | awk -v
 scene_untouched_containerd() {
   local before round
   uninstalled
-  state() { on_all 'find /etc/containerd -type f | sort | xargs md5sum; pidof containerd'; }
+  state() { on_all 'find /etc/containerd -type f | sort | xargs md5sum; systemctl show -p MainPID containerd.service'; }
   before=$(state)
   chart --set containerd.configure=false
   says proxy_plugins installer_log n1
