@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs all tests, including the slow ones, with more seeds, images and faults, and the chart on Kubernetes. Takes well over an hour on two cores, plus the builds.
+# Runs all tests, including the slow ones, with more seeds, images and faults, and the chart on Kubernetes. Takes about three hours on two cores, plus the builds.
 #
 # ALL_LOGS (default: a new directory below /tmp) receives the log and summary.txt.
 set -euo pipefail
