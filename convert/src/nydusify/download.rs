@@ -72,7 +72,7 @@ pub(super) async fn fetch(
     }
     let found = format!("sha256:{}", hash.finish());
     if found != source.digest {
-        bail!("digest mismatch: found {found}; the copy in {location} is corrupt, push the source image again");
+        bail!("digest mismatch: found {found}; the copy in {location} is corrupt, and has to be pushed again");
     }
     Ok(())
 }

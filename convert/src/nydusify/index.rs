@@ -33,6 +33,9 @@ use crate::prefetch::predict::Command;
 
 /// Layers that are read at once. Each takes a core.
 const CONCURRENCY: usize = 4;
+/// A registry keeps its copy of a blob when that is pushed again, even after a request to delete the blob.
+const READING_BACK: &str = "reading the artifact back; to replace a damaged blob, delete the artifacts that have it, \
+    run the registry's garbage collection, and repeat this command";
 
 /// The image of one platform, with its artifact.
 #[derive(Debug)]
@@ -145,10 +148,10 @@ impl Run<'_> {
         let bytes =
             Bytes::from(signed_index::manifest(&serde_json::to_value(&subject)?, &statements, startup, self.key));
         let was_there = before.as_ref() == Some(&bytes);
+        let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
+        self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
         // A registry with immutable tags refuses even the same manifest.
         if !was_there {
-            let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
-            self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
             self.destination.put(&tag, names::OCI_MANIFEST, &bytes).await?;
         }
         let tagged = self.repository.manifest(&tag).await?;
@@ -198,10 +201,10 @@ impl Run<'_> {
         for (blob, file) in [(statement.index, index)].into_iter().chain(statement.chunks.zip(Some(chunks))) {
             self.destination.push(&descriptor(blob).digest, blob.size, &Arc::new(file)).await?;
         }
-        self.read_back(&statement).await?;
+        self.read_back(&statement).await.context(READING_BACK)?;
         if let Some(chunks) = statement.chunks {
             bar.set_status("reading back");
-            self.verify(chunks).await?;
+            self.verify(chunks).await.context(READING_BACK)?;
         }
         bar.end(if statement.chunks.is_some() { "indexed and recompressed" } else { "indexed" });
         Ok(statement)
@@ -226,8 +229,7 @@ impl Run<'_> {
 
     async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
         let blobs = Blobs::Beside(self.destination.location.clone());
-        let damaged =
-            |digest: &str| format!("the registry's blob {digest} is damaged; delete it, and run the command again");
+        let damaged = |digest: &str| format!("the registry's blob {digest} is damaged");
         let index = descriptor(statement.index);
         let bytes = blobs.read(&index.digest, 0..index.size).await?;
         ensure!(Algorithm::Sha256.digest(&bytes) == statement.index.digest, damaged(&index.digest));
@@ -246,9 +248,7 @@ impl Run<'_> {
         let (sender, _) = download::channel();
         let fetched =
             download::fetch(self.destination.location.clone(), descriptor(blob), sender, LayerBar::hidden()).await;
-        fetched.with_context(|| {
-            format!("reading the artifact's blob sha256:{} back; if it is damaged, delete it first", blob.digest)
-        })
+        fetched.with_context(|| format!("blob sha256:{}", blob.digest))
     }
 
     /// Leaves the list of the image's startup files in the registry, unless none can be predicted.
@@ -273,7 +273,7 @@ impl Run<'_> {
         self.has_built.store(true, Ordering::Relaxed);
         let list = Blob { digest: Algorithm::Sha256.digest(&bytes), size: bytes.len() as u64 };
         self.destination.push_bytes(&descriptor(list).digest, bytes.into()).await?;
-        self.verify(list).await?;
+        self.verify(list).await.context(READING_BACK)?;
         Ok(Some(StartupFiles { image, list }))
     }
 

@@ -14,7 +14,7 @@ use nydus_host::text;
 use nydus_rafs::Sha256;
 use nydus_registry::image::Manifest;
 use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, Statement, tag};
-use nydus_registry::{Route, Urgency};
+use nydus_registry::{Route, SourceError, Urgency};
 
 use super::cluster::claims_of;
 use super::manifest::Pulled;
@@ -31,6 +31,7 @@ const MIN_RATE: u64 = 256 << 10;
 const CONCURRENCY: usize = 16;
 /// Keys whose artifacts are looked for by their tags.
 const MAX_TAGS: usize = 4;
+const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores those of its artifact";
 
 /// What an artifact says about an image, with valid signatures.
 struct Signed {
@@ -73,8 +74,11 @@ pub(super) async fn stage(
     };
     let fetch =
         async { tokio::try_join!(fetch, fetch_startup_files(&route, startup_files, &staged)).map(|((), ())| ()) };
-    images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await?;
-    staged.sync().await
+    match images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await {
+        Ok(()) => staged.sync().await,
+        Err(error) if error.downcast_ref().is_some_and(SourceError::is_missing) => Err(error.context(CHECKING_BLOBS)),
+        Err(error) => Err(error),
+    }
 }
 
 async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()> {
@@ -102,7 +106,7 @@ pub(super) async fn forecast(keys: &[PublicKey], route: &Route, pulled: &Pulled)
     let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
     let indexes = futures::stream::iter(checks).buffer_unordered(CONCURRENCY).try_collect::<()>();
     let checked = tokio::try_join!(indexes, check_readable(route, blobs_of(&layers)));
-    checked.map(drop).context("checking its blobs; `nydusify index` restores those of its artifact")
+    checked.map(drop).context(CHECKING_BLOBS)
 }
 
 async fn check_index(route: &Route, claim: &Claim) -> Result<()> {

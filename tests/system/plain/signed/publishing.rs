@@ -17,6 +17,11 @@ async fn repetition_reads_no_layer_and_mends_what_was_changed() -> Result<()> {
     let before = site.link.traffic();
     ensure!(key.index(&image)?.contains("was indexed already") && (site.link.traffic() - before).bytes < MIB / 8);
 
+    let config = first["config"]["digest"].as_str().context("a digest")?;
+    delete_blob(&site, "app", config)?;
+    key.index(&image)?;
+    ensure!(client.has_blob("app", config).await?);
+
     let mut forged = first.clone();
     ["digest", "size"].iter().for_each(|field| forged["layers"][0][field] = first["layers"][2][field].clone());
     client.put_manifest("app", tag, MANIFEST, forged.to_string().into()).await?;
@@ -40,6 +45,12 @@ async fn chunks_that_the_registry_has_damaged_are_not_signed() -> Result<()> {
     let error = key(&site, "new")?.index(&image).err().context("it has signed them")?.to_string();
     ensure!(error.contains("digest mismatch") && error.contains(blobs(&before.1, "chunks")[0]), "{error}");
     ensure!(artifact(&client, "app", "zstd").await? == before);
+
+    ensure!(error.contains("delete the artifacts that have it, run the registry's garbage collection"), "{error}");
+    let url = format!("http://{}/v2/app/manifests/{}", site.registry.host, before.0);
+    run(std::process::Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
+    site.registry.collect_untagged()?;
+    ensure!(key(&site, "third")?.index(&image)?.contains("is indexed and verified"));
     Ok(())
 }
 
