@@ -17,7 +17,7 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::{BlobId, BlobInfo, Digest, Verified};
 use nydus_registry::route::EquivalentSource;
-use nydus_registry::{Avoid, Route, Urgency};
+use nydus_registry::{Avoid, Route, SourceError, Urgency};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -119,13 +119,20 @@ impl Fetcher {
         {
             return Some(recovered);
         }
-        let halfway = tokio::time::sleep(self.context.deadline / 2);
-        tokio::time::sleep(STALL_TIMEOUT.min(self.context.deadline / 2)).await;
-        if self.is_lost().await {
-            return self.recover(cached, chunks, Loss::Blob).await;
+        let halfway = self.context.deadline / 2;
+        let if_lost = async {
+            tokio::time::sleep(STALL_TIMEOUT.min(halfway)).await;
+            self.recover_if_lost(cached, chunks.clone()).await
+        };
+        let from_elsewhere = async {
+            tokio::time::sleep(halfway).await;
+            self.recover(cached, chunks.clone(), Loss::Host).await
+        };
+        tokio::select! {
+            Some(recovered) = if_lost => Some(recovered),
+            Some(recovered) = from_elsewhere => Some(recovered),
+            else => None,
         }
-        halfway.await;
-        self.recover(cached, chunks, Loss::Host).await
     }
 
     /// Returns `chunks`, whose fetch has failed with `error`.
@@ -145,18 +152,33 @@ impl Fetcher {
             ReadError::Corrupt { .. } => return self.recover(cached, chunks, Loss::Blob).await,
             _ => return None,
         };
-        let loss = match urgency {
-            _ if last.is_missing() || last.is_denied() => Loss::Blob,
-            Urgency::Demand => Loss::Host,
-            Urgency::Prefetch if self.is_lost().await => Loss::Blob,
-            Urgency::Prefetch => return None,
-        };
-        self.recover(cached, chunks, loss).await
+        if last.is_missing() || last.is_denied() {
+            return self.recover(cached, chunks, Loss::Blob).await;
+        }
+        if urgency == Urgency::Demand {
+            let recovered = self.recover(cached, chunks.clone(), Loss::Host).await;
+            // A read that has stalled has tested the blob already.
+            if recovered.is_some() || matches!(**last, SourceError::Deadline { .. }) {
+                return recovered;
+            }
+        }
+        self.recover_if_lost(cached, chunks).await
     }
 
-    /// In a closed network one host lacks the blob and the next never answers, so a fetch does not find that out.
-    async fn is_lost(&self) -> bool {
-        !self.source.equivalents(self.id()).is_empty() && self.source.is_refused(self.id()).await
+    /// A fetch does not always find that out: a damaged blob looks like an outage, and in a closed network one host lacks the blob
+    /// and the next never answers.
+    async fn recover_if_lost(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> Option<ChunkBytes> {
+        if self.source.equivalents(self.id()).is_empty() {
+            return None;
+        }
+        let Some(missing) = chunks.clone().rfind(|at| cached.state(*at) != ChunkState::Ready) else {
+            return Some(ChunkBytes::new());
+        };
+        let last_byte = cached.layout.chunk(missing).stored.end.saturating_sub(1);
+        if !self.source.has_lost(self.id(), last_byte).await {
+            return None;
+        }
+        self.recover(cached, chunks, Loss::Blob).await
     }
 
     /// Returns those of `chunks` that are not ready; `None` if no equivalent layer gives them.

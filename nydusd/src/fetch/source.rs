@@ -6,7 +6,7 @@ use std::ops::Range;
 use futures::future::BoxFuture;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
-use nydus_registry::route::EquivalentSource;
+use nydus_registry::route::{EquivalentSource, is_damaged};
 use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
 
 use crate::cache::Scope;
@@ -27,8 +27,8 @@ pub(crate) trait Source: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Returns whether a host of the registry denies or lacks `blob`, and none confirms it.
-    fn is_refused<'r>(&'r self, _blob: &'r BlobId) -> BoxFuture<'r, bool> {
+    /// Returns whether a host of the registry denies or lacks `blob`, and none confirms it; or whether the blob is damaged at the byte `at`.
+    fn has_lost<'r>(&'r self, _blob: &'r BlobId, _at: u64) -> BoxFuture<'r, bool> {
         Box::pin(async { false })
     }
 
@@ -75,8 +75,11 @@ impl Source for Route {
         self.equivalents(blob)
     }
 
-    fn is_refused<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
-        Box::pin(async { self.confirm(blob).await.is_err_and(|error| error.is_missing() || error.is_denied()) })
+    fn has_lost<'r>(&'r self, blob: &'r BlobId, at: u64) -> BoxFuture<'r, bool> {
+        Box::pin(async move {
+            let is_refused = self.confirm(blob).await.is_err_and(|error| error.is_missing() || error.is_denied());
+            is_refused || is_damaged(self, blob, at).await
+        })
     }
 
     fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {

@@ -10,6 +10,7 @@
 //! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
+mod damage;
 mod eviction;
 mod health;
 mod hidden;
@@ -44,6 +45,8 @@ pub use alternatives::Alternative;
 use alternatives::Alternatives;
 #[doc(hidden)]
 pub use alternatives::{Equivalent, EquivalentSource};
+#[doc(hidden)]
+pub use damage::is_damaged;
 #[doc(hidden)]
 pub use hidden::Candidates;
 pub use priority::Priority;

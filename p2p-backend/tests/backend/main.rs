@@ -10,6 +10,7 @@ mod auth;
 mod blobs;
 mod child;
 mod credentials;
+mod damage;
 mod deadlines;
 mod dns;
 mod docker_registry;

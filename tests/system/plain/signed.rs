@@ -42,6 +42,11 @@ fn storage(site: &Site, below: &str) -> std::path::PathBuf {
     site.scratch.path().join("registry/data/docker/registry/v2").join(below)
 }
 
+fn stored_blob(site: &Site, digest: &str) -> std::path::PathBuf {
+    let hex = digest.trim_start_matches("sha256:");
+    storage(site, &format!("blobs/sha256/{hex:.2}/{hex}/data"))
+}
+
 /// Returns the digests of an artifact's blobs whose media type has `kind`.
 fn blobs<'a>(artifact: &'a Value, kind: &str) -> Vec<&'a str> {
     let layers = artifact["layers"].as_array().into_iter().flatten();
@@ -50,9 +55,7 @@ fn blobs<'a>(artifact: &'a Value, kind: &str) -> Vec<&'a str> {
 
 fn damage_chunks(site: &Site, artifact: &Value) -> Result<()> {
     for blob in blobs(artifact, "chunks") {
-        let hex = blob.trim_start_matches("sha256:");
-        let path = storage(site, &format!("blobs/sha256/{hex:.2}/{hex}/data"));
-        std::fs::File::options().write(true).open(path)?.write_all_at(b"damage", 5000)?;
+        std::fs::File::options().write(true).open(stored_blob(site, blob))?.write_all_at(b"damage", 5000)?;
     }
     Ok(())
 }
@@ -126,6 +129,7 @@ async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> 
     let late = lone(&site, "late", &trusting(&site, &[&key]))?;
     late.cri().await?.pull(&image).await?;
     ensure!(output(&late, &image, "echo runs")? == "runs\n" && !late.snapshotter.log().contains(LAZY));
+    ensure!(late.snapshotter.log().contains("`nydusify index` restores"), "{}", late.snapshotter.log());
     Ok(())
 }
 
@@ -201,6 +205,38 @@ async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result
     node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, 3 * MIB).bytes());
     ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chunks_that_the_registry_cannot_send_give_the_right_files() -> Result<()> {
+    let Some(site) = Site::new("signed-short")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let layers = [shell()?, noise("data", 1, 3 * MIB)?, noise("more", 2, 4 * MIB)?];
+    let image = site.push("app", &layers).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client, "app", "1").await?;
+    key.index(&image)?;
+    let mut running = Vec::new();
+    for direct in [true, false] {
+        let node = lone(&site, &direct.to_string(), &Setup { direct, ..trusting(&site, &[&key]) })?;
+        node.cri().await?.pull(&image).await?;
+        running.push((start(&node, &image)?, node));
+    }
+    for blob in blobs(&artifact(&client, "app", "zstd").await?.1, "chunks") {
+        let path = stored_blob(&site, blob);
+        match path.metadata()?.len().div_ceil(MIB) {
+            3 => std::fs::File::options().write(true).open(path)?.set_len(3 * MIB / 2)?,
+            // The registry answers 500 for a file that it cannot open.
+            4 => std::fs::remove_file(&path).and_then(|()| std::os::unix::fs::symlink(&path, &path))?,
+            _ => {}
+        }
+    }
+    for (data, node) in running {
+        ensure!(read(&node, &data)? == Content::noise(1, 3 * MIB).bytes());
+        ensure!(read(&node, &data.replace("/data", "/more"))? == Content::noise(2, 4 * MIB).bytes());
+        ensure!(node.nydusd_log().matches("reading an equivalent layer").count() >= 2, "{}", node.nydusd_log());
+    }
     Ok(())
 }
 

@@ -135,7 +135,7 @@ impl Sources {
 }
 
 /// Starts each attempt when the one before has failed or is slow. Returns all errors if none succeeds.
-async fn first_success<E>(attempts: Vec<impl Future<Output = Result<(), E>>>) -> Result<(), Vec<E>> {
+pub(super) async fn first_success<E>(attempts: Vec<impl Future<Output = Result<(), E>>>) -> Result<(), Vec<E>> {
     let mut waiting = attempts.into_iter();
     let (mut running, mut errors) = (FuturesUnordered::new(), Vec::new());
     loop {

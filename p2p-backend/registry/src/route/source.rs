@@ -50,7 +50,11 @@ pub(super) enum SourceRequest<'p> {
 impl SourceRequest<'_> {
     /// The smallest request that follows the redirect to a registry's storage.
     pub(super) fn first_byte() -> Self {
-        Self::Bytes { range: 0..1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} }
+        Self::byte(0)
+    }
+
+    pub(super) fn byte(at: u64) -> Self {
+        Self::Bytes { range: at..at + 1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} }
     }
 
     pub(super) fn avoid(&self) -> Avoid {
