@@ -114,7 +114,7 @@ impl Fetcher {
         let outcome = tokio::select! {
             biased;
             outcome = self.fetch_beside_scan(cached, chunks.clone()) => outcome,
-            Some(recovered) = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
+            recovered = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
         };
         let Err(error) = outcome else { return outcome };
         self.recover_after(&error, cached, chunks, Urgency::Demand).await.ok_or(error)

@@ -60,6 +60,8 @@ pub(super) struct Recovery {
     /// By the position of their chunk.
     readers: Mutex<HashMap<usize, Vec<oneshot::Sender<Bytes>>>>,
     new_reader: Notify,
+    /// Chunks that wait to be stored until a fetch gives up its claim. A reader that comes meanwhile may be the one that has it.
+    postponed: Mutex<HashMap<usize, Bytes>>,
     /// When a pass last received or decoded bytes.
     progress: Mutex<Option<Instant>>,
     /// By place and digest; see [`USELESS_FOR`].
@@ -80,12 +82,20 @@ impl Recovery {
         let mut readers = lock(&self.readers);
         let senders = readers.entry(at).or_default();
         senders.retain(|sender| !sender.is_closed());
-        senders.push(sender);
+        match lock(&self.postponed).get(&at) {
+            Some(bytes) => sender.send(bytes.clone()).expect("the receiver is at hand"),
+            None => senders.push(sender),
+        }
         self.new_reader.notify_one();
         receiver
     }
 
-    fn deliver(&self, at: usize, bytes: &Bytes) {
+    fn deliver(&self, at: usize, bytes: &Bytes, is_stored: bool) {
+        if is_stored {
+            lock(&self.postponed).remove(&at);
+        } else {
+            lock(&self.postponed).insert(at, bytes.clone());
+        }
         for reader in lock(&self.readers).remove(&at).unwrap_or_default() {
             // The reader may have left.
             drop(reader.send(bytes.clone()));
@@ -108,30 +118,32 @@ impl Fetcher {
         *lock(&self.recovery.progress)
     }
 
-    /// Runs beside a reader's fetch of `chunks`, and returns them if that takes long.
-    pub(super) async fn recover_if_stalled(
-        self: &Arc<Self>,
-        cached: &CachedBlob,
-        chunks: Range<usize>,
-    ) -> Option<ChunkBytes> {
+    /// Runs beside a reader's fetch of `chunks`, and returns them if that takes long and an equivalent layer has them.
+    pub(super) async fn recover_if_stalled(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> ChunkBytes {
         if self.recovery.is_running()
             && let Some(recovered) = self.recover(cached, chunks.clone(), Loss::Host).await
         {
-            return Some(recovered);
+            return recovered;
         }
         let halfway = self.context.deadline / 2;
         let if_lost = async {
-            tokio::time::sleep(STALL_TIMEOUT.min(halfway)).await;
-            self.recover_if_lost(cached, chunks.clone()).await
+            let mut pause = STALL_TIMEOUT.min(halfway);
+            // While broken answers keep coming, the route looks up the equivalents late.
+            loop {
+                tokio::time::sleep(pause).await;
+                if let Some(recovered) = self.recover_if_lost(cached, chunks.clone()).await {
+                    return recovered;
+                }
+                pause *= 2;
+            }
         };
         let from_elsewhere = async {
             tokio::time::sleep(halfway).await;
             self.recover(cached, chunks.clone(), Loss::Host).await
         };
         tokio::select! {
-            Some(recovered) = if_lost => Some(recovered),
-            Some(recovered) = from_elsewhere => Some(recovered),
-            else => None,
+            recovered = if_lost => recovered,
+            Some(recovered) = from_elsewhere => recovered,
         }
     }
 
@@ -340,7 +352,7 @@ impl Pass {
                 Ok(Some(place))
             }
         };
-        self.recovery.deliver(at, bytes);
+        self.recovery.deliver(at, bytes, place.is_ok());
         place
     }
 
@@ -413,5 +425,21 @@ impl Read for Download {
         let length = self.fill_buf()?.read(into)?;
         self.consume(length);
         Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_reader_gets_a_chunk_until_it_is_stored() {
+        let recovery = Recovery::default();
+        let bytes = Bytes::from_static(b"chunk");
+        recovery.deliver(7, &bytes, false);
+        assert_eq!(recovery.subscribe(7).try_recv().unwrap(), bytes);
+        recovery.subscribe(8).try_recv().unwrap_err();
+        recovery.deliver(7, &bytes, true);
+        recovery.subscribe(7).try_recv().unwrap_err();
     }
 }
