@@ -89,7 +89,7 @@ scene_one_unit() {
   serves_private_pods
   says 'image-service-endpoint.* --max-pods=99 --node-labels' on n3 'pgrep -ax kubelet'
   # Each has containerd's program print its settings, which the others must not take for a second daemon.
-  on n3 'seq 6 | xargs -P6 -I{} shoal-node doctor >/dev/null'
+  on n3 'seq 6 | xargs -P6 -I{} shoal-node doctor'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }

@@ -147,6 +147,10 @@ impl Service {
 
 pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
     let line = fs::read(format!("/proc/{pid}/cmdline"))?;
+    // It has its name already, or still, and would pass for a daemon without flags.
+    if line.is_empty() {
+        return Err(std::io::Error::other("the process is just starting or ending"));
+    }
     Ok(String::from_utf8_lossy(&line).split_terminator('\0').skip(1).map(str::to_owned).collect())
 }
 
@@ -226,4 +230,19 @@ pub(crate) fn version(text: &str) -> Option<(u32, u32)> {
         let (major, rest) = word.trim_start_matches('v').split_once('.')?;
         Some((major.parse().ok()?, rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_without_a_command_line_is_not_one_without_arguments() {
+        let mut child = Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let pid = i32::try_from(child.id()).unwrap();
+        nydus_test_support::wait::until("its start", || arguments(pid).is_ok_and(|all| all.is_empty())).unwrap();
+        child.kill().unwrap();
+        nydus_test_support::wait::until("its end", || arguments(pid).is_err()).unwrap();
+        child.wait().unwrap();
+    }
 }
