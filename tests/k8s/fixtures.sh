@@ -46,12 +46,12 @@ page() {
   local script
   script=$(blocks | sed -n "s|^$1.md $2 $3\t||p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
   [ -n "$script" ] || fail "$1.md has no block $3 below $2"
-  echo "$1.md $2 $3" >>"$K8S_STATE/blocks"
+  echo "$1.md $2 $3" >>"$blocks_run"
   eval "$script"
 }
 # tests/system/package runs the blocks that need no Kubernetes.
 all_blocks_ran() {
-  ! blocks | grep -E $'\t.*(kubectl|helm|shoal-node pod) ' | cut -f1 | uniq | grep -vxFf "$K8S_STATE/blocks" |
+  ! blocks | grep -E $'\t.*(kubectl|helm|shoal-node pod) ' | cut -f1 | uniq | grep -vxFf "$blocks_run" |
     sed 's/^/no scene runs this block: /' | grep .
 }
 # The manual's `make image`, with the programs under test instead of a release build.

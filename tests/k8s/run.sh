@@ -29,7 +29,9 @@ if [ -z "${SHOAL_PROGRAMS:-}" ]; then
 fi
 SHOAL_PROGRAMS=$(realpath "$SHOAL_PROGRAMS")
 lab tools
-[ -n "${SHOAL_KEEP:-}" ] || trap 'lab down' EXIT
+# The manual's blocks that have run. The list outlasts the labs, of which a run has several.
+blocks_run=$(mktemp)
+trap 'rm "$blocks_run"; [ -n "${SHOAL_KEEP:-}" ] || lab down' EXIT
 
 failed=0
 # play CONTAINERD SCENE...
