@@ -1,6 +1,7 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
 pub(crate) mod drop_ins;
+pub(crate) mod layout;
 pub(crate) mod template;
 
 use std::fs;
@@ -9,19 +10,17 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_snapshotter::config::Config;
-use nydus_snapshotter::processes::{self, RANCHER_CONFIG};
 use toml_edit::Item;
 
 use self::drop_ins::DropIns;
+use self::layout::Layout;
 use crate::client::Client;
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::kubelet::Kubelet;
-use crate::service::{self, Distribution, Service};
+use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
 use crate::{Node, http};
-
-const CONFIG: &str = "/etc/containerd/config.toml";
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The start of a new file. Every containerd from 1.6 on reads this version.
@@ -31,6 +30,7 @@ const EMPTY: &str = "version = 2\n";
 pub(crate) struct Containerd {
     pub(crate) service: Service,
     pub(crate) version: (u32, u32),
+    pub(crate) layout: Layout,
     pub(crate) config: PathBuf,
     pub(crate) socket: PathBuf,
 }
@@ -61,11 +61,10 @@ impl Containerd {
         let printed = service::output(command(&service).arg("--version"))?;
         let version =
             service::version(&printed).with_context(|| format!("containerd's version is unreadable: {printed}"))?;
-        let rancher = service.distribution().filter(|found| *found != Distribution::K0s);
-        let config = config_file(&service);
+        let (layout, config) = Layout::find(&service)?;
         let socket = socket.or(service.path_flag(&["address", "a"]));
-        let socket = socket.or(rancher.map(|_| "/run/k3s/containerd/containerd.sock".into()));
-        let mut found = Self { service, version, config, socket: socket.clone().unwrap_or(SOCKET.into()) };
+        let socket = socket.or((layout == Layout::Rancher).then(|| "/run/k3s/containerd/containerd.sock".into()));
+        let mut found = Self { service, version, layout, config, socket: socket.clone().unwrap_or(SOCKET.into()) };
         // A file that containerd rejects is reported by the step that needs it.
         if let (None, Ok(Dump(dump))) = (socket, found.dump()) {
             let paths = [&["plugins", "io.containerd.server.v1.grpc", "address"][..], &["grpc", "address"]];
@@ -100,7 +99,7 @@ impl Containerd {
     pub(crate) fn custom_root(&self, Dump(dump): &Dump) -> Option<String> {
         let named = self.service.flag(&["root"]).or(dump.string(&["root"])).map(|root| root.trim_end_matches('/'));
         // k3s may pass it in a flag, which it hides.
-        let agent = self.config.ancestors().nth(3).filter(|_| self.config.ends_with(RANCHER_CONFIG));
+        let agent = self.config.ancestors().nth(3).filter(|_| self.layout == Layout::Rancher);
         let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
         named.filter(|root| *root != "/var/lib/containerd").map(str::to_owned).or(of_rancher)
     }
@@ -109,14 +108,14 @@ impl Containerd {
     pub(crate) fn manual_step(&self) -> Option<String> {
         let config = self.config.display();
         // A file that cannot be read is reported by the step that needs it.
-        if self.config.ends_with(RANCHER_CONFIG) && matches!(DropIns::of(self), Ok(None)) {
+        if self.layout == Layout::Rancher && matches!(DropIns::of(self), Ok(None)) {
             return Some(format!(
                 "k3s and RKE2 regenerate {config} from your template beside it, which has the snapshotter or imports of its own: \
                  make these changes there, and restart {}",
                 self.service.unit.as_deref().unwrap_or("the distribution")
             ));
         }
-        if self.config.starts_with("/var/snap/microk8s") {
+        if self.layout == Layout::MicroK8s {
             return Some(format!(
                 "MicroK8s regenerates {config}: make these changes in containerd-template.toml beside it, and restart MicroK8s"
             ));
@@ -180,7 +179,7 @@ impl Containerd {
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
-        if self.config.ends_with(RANCHER_CONFIG) {
+        if self.layout == Layout::Rancher {
             changes.extend(template::removals(self, stage)?);
         }
         paths.retain(|path| !template::is_template(path));
@@ -332,17 +331,6 @@ impl Transaction<'_> {
         }
         if is_judged_later { judge() } else { Ok(()) }
     }
-}
-
-pub(crate) fn config_file(service: &Service) -> PathBuf {
-    service.path_flag(&["config", "c"]).unwrap_or_else(|| match service.distribution() {
-        Some(rancher @ (Distribution::K3s | Distribution::Rke2)) => {
-            let own = processes::rancher_config(&service.program);
-            let default = Path::new("/var/lib/rancher").join(rancher.name()).join(RANCHER_CONFIG);
-            own.filter(|path| path.exists()).unwrap_or(default)
-        }
-        Some(Distribution::K0s) | None => CONFIG.into(),
-    })
 }
 
 fn imports(file: &Document) -> Vec<PathBuf> {

@@ -12,10 +12,11 @@ use anyhow::{Context, Result, bail, ensure};
 use nydus_host::text;
 use serde_json::Value;
 
+use crate::containerd::layout::Layout;
 use crate::document::line_end;
+use crate::http;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::service::{self, Distribution, Service};
-use crate::{containerd, http};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
@@ -148,7 +149,8 @@ impl Kubelet {
 /// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of containerd.
 fn built_in() -> Result<Option<Service>> {
     let Some(sibling) = Service::of_distribution("containerd")? else { return Ok(None) };
-    let directory = containerd::config_file(&sibling).parent().map(|own| own.with_file_name("kubelet.conf.d"));
+    let (_, config) = Layout::find(&sibling)?;
+    let directory = config.parent().map(|own| own.with_file_name("kubelet.conf.d"));
     let flag = directory.filter(|path| path.is_dir()).map(|path| format!("--config-dir={}", path.display()));
     let is_known = flag.is_some() || sibling.distribution() == Some(Distribution::K3s);
     Ok(is_known.then(|| Service { args: Vec::from_iter(flag), ..sibling }))

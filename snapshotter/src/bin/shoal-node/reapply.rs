@@ -14,12 +14,13 @@ use nydus_host::text;
 
 use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
-use crate::containerd::{Containerd, config_file, template};
+use crate::containerd::layout::Layout;
+use crate::containerd::{Containerd, template};
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::pulls::Plan;
 use crate::pulls::config_path::{self, ConfigPath};
-use crate::service::{Distribution, Service};
+use crate::service::Service;
 use crate::settings::{Dump, Stage};
 use crate::{Node, retire, service};
 
@@ -76,10 +77,11 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
 async fn containerd(journal: &mut Journal) -> Result<()> {
     let Some(service) = journal.kept.containerd.clone() else { return Ok(()) };
     let checked = fallback::check(journal, &service).await;
-    let edited = match service.distribution() {
-        Some(Distribution::K0s) => before_k0s(journal, &service),
-        Some(Distribution::K3s | Distribution::Rke2) => before_rancher(journal, service),
-        None => before_containerd(journal, service).await,
+    let (layout, config) = Layout::find(&service)?;
+    let edited = match layout {
+        Layout::K0s => before_k0s(journal, &service, &config),
+        Layout::Rancher => before_rancher(journal, service),
+        Layout::Plain | Layout::MicroK8s => before_containerd(journal, service).await,
     };
     checked.and(edited)
 }
@@ -112,13 +114,13 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
 }
 
 /// An upgraded k0s has not unpacked its containerd yet, but tells its version.
-fn before_k0s(journal: &mut Journal, containerd: &Service) -> Result<()> {
+fn before_k0s(journal: &mut Journal, containerd: &Service, config: &Path) -> Result<()> {
     let Some(k0s) = containerd.unit.as_deref().map(Service::of_unit).transpose()?.flatten() else { return Ok(()) };
     let parts: serde_json::Value =
         text::from_json(service::output(Command::new(k0s.program).args(["version", "--json"]))?)?;
     let (major, _) =
         parts["containerd"].as_str().and_then(service::version).context("k0s names no version of containerd")?;
-    let changes = drop_ins::for_k0s(&config_file(containerd), major)?;
+    let changes = drop_ins::for_k0s(config, major)?;
     journal.pulls.config.extend(changes.iter().filter(|change| change.path.ends_with(drop_ins::PULLS)).cloned());
     journal.apply(Reader::Containerd, &changes)
 }

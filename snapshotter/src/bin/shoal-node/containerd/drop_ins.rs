@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use toml::{Table, Value};
 
-use super::{Containerd, RANCHER_CONFIG, imports, load, template};
+use super::{Containerd, Layout, imports, load, template};
 use crate::journal::{self, Change};
 use crate::settings::{self, Dump, Stage};
 
@@ -16,7 +16,6 @@ pub(super) const SNAPSHOTTER: &str = "zz-shoal.toml";
 /// Those for pulls through the mirror, which may outlast the snapshotter.
 pub(crate) const PULLS: &str = "zz-shoal-pulls.toml";
 const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
-const K0S_HEADER: &str = "# k0s_managed=true";
 const K0S_DIRECTORY: &str = "containerd.d";
 
 /// The values of a file, each by its whole key.
@@ -48,10 +47,10 @@ pub(crate) struct DropIns {
 impl DropIns {
     /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template that we cannot edit.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
-        let (text, main) = load(&containerd.config)?;
+        let (_, main) = load(&containerd.config)?;
         let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
         let merge = |on_1_x| if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
-        if text.is_some_and(|text| text.starts_with(K0S_HEADER)) {
+        if containerd.layout == Layout::K0s {
             let directory = containerd.config.with_file_name(K0S_DIRECTORY);
             return Ok(Some(Self {
                 directory,
@@ -63,7 +62,7 @@ impl DropIns {
         }
         let has_snapshotter = main.get(settings::PLUGIN).is_some();
         let is_by_hand = || anyhow::Ok(has_snapshotter && !template::is_editable(&template::path(containerd))?);
-        if !containerd.config.ends_with(RANCHER_CONFIG) || is_by_hand()? {
+        if containerd.layout != Layout::Rancher || is_by_hand()? {
             return Ok(None);
         }
         let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));

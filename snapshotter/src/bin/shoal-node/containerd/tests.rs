@@ -1,5 +1,6 @@
 //! Edits of real files, judged by the installed containerd and by those in `SHOAL_CONTAINERD`.
 
+use nydus_snapshotter::processes::RANCHER_CONFIG;
 use nydus_test_support::needs::{Need, met, program};
 
 use super::*;
@@ -68,6 +69,13 @@ fn all() -> Vec<Fixture> {
 }
 
 impl Fixture {
+    /// Finds the layout anew, for a containerd with this main file.
+    fn restart_with(&mut self, name: &str) {
+        let args = vec![format!("--config={}", self.directory.path().join(name).display())];
+        let service = Service { args, ..self.containerd.service.clone() };
+        self.containerd = Containerd::of(service, Some(self.containerd.socket.clone())).expect("containerd runs");
+    }
+
     fn write(&self, name: &str, text: &str) {
         journal::replace(&self.directory.path().join(name), Some(text), 0o644).expect("written");
     }
@@ -245,7 +253,7 @@ fn killed_run_can_be_undone() {
 #[test]
 fn generated_file_stays_and_keeps_its_effect() {
     for mut node in all() {
-        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        node.restart_with(RANCHER_CONFIG);
         let directory = node.containerd.config.with_file_name("config.toml.d");
         let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
         for text in [DISCARDING, INLINE, &default] {
@@ -264,8 +272,9 @@ fn generated_file_stays_and_keeps_its_effect() {
 
 #[test]
 fn copy_in_a_drop_in_that_k0s_merges_is_cleaned() {
-    for node in all() {
+    for mut node in all() {
         node.write("config.toml", "# k0s_managed=true\nversion = 2\n");
+        node.restart_with("config.toml");
         node.write("containerd.d/other.toml", &DISCARDING.replace("overlayfs", NYDUS));
         let changes = node.containerd.removals(&node.journal, Stage::Registered).expect("planned");
         let after = changes[0].after.as_deref().expect("it stays");
@@ -315,7 +324,7 @@ impl Fixture {
 fn template_imports_the_drop_in_through_an_upgrade() {
     for own in [None, Some("{{ template \"base\" . }}\n[debug]\nlevel = 'warn'\n")] {
         for mut node in all() {
-            node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+            node.restart_with(RANCHER_CONFIG);
             let path = template::path(&node.containerd);
             own.inspect(|_| journal::replace(&path, own, 0o644).expect("written"));
             node.generate(DISCARDING);
@@ -342,7 +351,7 @@ fn template_imports_the_drop_in_through_an_upgrade() {
 #[test]
 fn copy_of_the_settings_in_a_template_is_cleaned() {
     for mut node in all() {
-        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        node.restart_with(RANCHER_CONFIG);
         let path = template::path(&node.containerd);
         node.generate(&format!("imports = ['{}/*.toml']\n{DEBIAN}", template::directory(&path).display()));
         journal::replace(&path, Some(&node.install().0.text()), 0o644).expect("written");
@@ -361,7 +370,7 @@ fn copy_of_the_settings_in_a_template_is_cleaned() {
 #[test]
 fn template_with_other_imports_is_left_to_the_operator() {
     for mut node in all() {
-        node.containerd.config = node.directory.path().join(RANCHER_CONFIG);
+        node.restart_with(RANCHER_CONFIG);
         node.generate("imports = ['one.toml']");
         assert!(node.containerd.manual_step().expect("a step").contains("imports of its own"));
         assert!(Containerd { version: (1, 5), ..node.containerd }.check_version().is_err());
@@ -375,6 +384,7 @@ fn drop_ins_of_k0s_follow_its_containerd() {
         let version = if major == 1 { 2 } else { 3 };
         let pattern = node.directory.path().join("containerd.d/*.toml");
         node.write("config.toml", &format!("# k0s_managed=true\nversion = {version}\nimports = [{pattern:?}]\n"));
+        node.restart_with("config.toml");
         node.set_config_path().expect("planned");
         node.install();
         for next in [3 - major, major] {
