@@ -22,7 +22,9 @@ use keys::Keys;
 
 /// Upstream's default: CRI before containerd 2.0 reports the image file system from this path.
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
-const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
+/// The default socket.
+#[doc(hidden)]
+pub const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
 const KUBECONFIG: &str = "/etc/nydus/kubeconfig";

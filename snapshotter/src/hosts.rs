@@ -1,6 +1,7 @@
 //! Finds where containerd reaches each registry, and keeps nydusd and the mirror told; see [`nydus_registry::hosts`].
 
 mod cri;
+mod local_pulls;
 mod section;
 mod survey;
 
@@ -20,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub use cri::Cri;
+#[doc(hidden)]
+pub use local_pulls::local_pull_causes;
 pub use survey::{Survey, registry_of};
 
 use crate::daemons::template;

@@ -65,7 +65,8 @@ fn is_served(dump: &toml::Table) -> Result<()> {
     let cri = newer.or_else(|_| below(dump, &["plugins", "io.containerd.grpc.v1.cri", "containerd"]))?;
     for (key, expected) in [
         ("snapshotter", toml::Value::from("nydus")),
-        ("disable_snapshot_annotations", false.into()),
+        // From containerd 2.1 on, `false` would take CRI off the transfer service.
+        ("disable_snapshot_annotations", cri.contains_key("use_local_image_pull").into()),
         ("discard_unpacked_layers", false.into()),
     ] {
         ensure!(cri.get(key) == Some(&expected), "CRI's `{key}` is {:?}", cri.get(key));

@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use containerd_snapshots::api::types::Mount;
+use nydus_snapshotter::layout::Layout;
 use tonic::Code;
 
 use crate::client::{self, Client};
 use crate::containerd::Containerd;
-use crate::images::SNAPSHOT_REF;
+use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::Lock;
-use crate::settings::{NYDUS, OVERLAYFS};
+use crate::pulls::folders;
+use crate::settings::{Dump, NYDUS, OVERLAYFS};
 use crate::{Node, purge, service};
 
 /// containerd's longest pause before it connects to a restarted snapshotter again.
@@ -33,6 +35,17 @@ pub(crate) async fn run(node: &Node) -> Result<()> {
         say!("no layers to adopt");
     }
     Ok(())
+}
+
+/// Whether pods could fail on the snapshotter before the adoption. Otherwise containerd unpacks what they need meanwhile.
+pub(crate) async fn must_come_first(client: &Client, dump: &Dump, root: &Path) -> Result<bool> {
+    // An earlier installation may have left snapshots or their records, which have to be cleared.
+    let label = format!("{SNAPSHOT_REF}{NYDUS}");
+    let has_leftovers = !folders::list(&Layout::new(root).snapshots())?.is_empty()
+        || client.blobs().await?.values().any(|labels| labels.contains_key(&label));
+    Ok(has_leftovers
+        || dump.cri_switch("discard_unpacked_layers") == Some(true)
+        || images::stranded(client, NYDUS).await?.iter().any(|image| image.holders.contains(OVERLAYFS)))
 }
 
 /// Adopts the layers of all unpacked images, and returns their number.

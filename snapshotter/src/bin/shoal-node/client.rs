@@ -239,7 +239,11 @@ impl Client {
         self.call(&service(method), request).await
     }
 
-    async fn call<A: Message + Default + 'static>(&self, path: &str, request: impl Message + 'static) -> Result<A> {
+    pub(crate) async fn call<A: Message + Default + 'static>(
+        &self,
+        path: &str,
+        request: impl Message + 'static,
+    ) -> Result<A> {
         self.connection.call(path, Some(&self.namespace), request).await.map_err(|status| self.failed(path, &status))
     }
 

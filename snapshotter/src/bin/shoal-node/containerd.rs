@@ -1,16 +1,19 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
 pub(crate) mod drop_ins;
+pub(crate) mod edits;
 pub(crate) mod layout;
 pub(crate) mod template;
+pub(crate) mod transaction;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_snapshotter::config::Config;
-use toml_edit::Item;
+use toml_edit::{Array, Item};
 
 use self::drop_ins::DropIns;
 use self::layout::Layout;
@@ -18,6 +21,7 @@ use crate::client::Client;
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::kubelet::Kubelet;
+use crate::pull_mode::PullMode;
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
 use crate::{Node, http};
@@ -33,6 +37,8 @@ pub(crate) struct Containerd {
     pub(crate) layout: Layout,
     pub(crate) config: PathBuf,
     pub(crate) socket: PathBuf,
+    /// The planned texts of files, which hide those on disk.
+    planned: BTreeMap<PathBuf, Option<String>>,
 }
 
 impl Containerd {
@@ -64,7 +70,14 @@ impl Containerd {
         let (layout, config) = Layout::find(&service)?;
         let socket = socket.or(service.path_flag(&["address", "a"]));
         let socket = socket.or((layout == Layout::Rancher).then(|| "/run/k3s/containerd/containerd.sock".into()));
-        let mut found = Self { service, version, layout, config, socket: socket.clone().unwrap_or(SOCKET.into()) };
+        let mut found = Self {
+            service,
+            version,
+            layout,
+            config,
+            socket: socket.clone().unwrap_or(SOCKET.into()),
+            planned: BTreeMap::new(),
+        };
         // A file that containerd rejects is reported by the step that needs it.
         if let (None, Ok(Dump(dump))) = (socket, found.dump()) {
             let paths = [&["plugins", "io.containerd.server.v1.grpc", "address"][..], &["grpc", "address"]];
@@ -84,20 +97,60 @@ impl Containerd {
         Client::at(&self.socket)
     }
 
-    /// Has containerd's program load its files.
+    /// Returns it as it will be with these changes, which are not written.
+    pub(crate) fn after(&self, changes: &[Change]) -> Self {
+        let mut later = self.clone();
+        later.planned.extend(changes.iter().map(|change| (change.path.clone(), change.after.clone())));
+        later
+    }
+
+    pub(crate) fn read(&self, path: &Path) -> Result<Option<String>> {
+        self.planned.get(path).map_or_else(|| journal::read(path), |text| Ok(text.clone()))
+    }
+
+    pub(crate) fn load(&self, path: &Path) -> Result<(Option<String>, Document)> {
+        let text = self.read(path)?;
+        let file = Document::parse(text.as_deref().unwrap_or(EMPTY));
+        Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))
+    }
+
+    /// Has containerd's program load its files, or copies of them with the planned changes.
     pub(crate) fn dump(&self) -> Result<Dump> {
+        if self.planned.is_empty() {
+            return self.dump_of(&self.config);
+        }
+        // In memory, so that a full disk does not matter. The copies may hold passwords.
+        let draft = || tempfile::NamedTempFile::new_in("/run").or_else(|_| tempfile::NamedTempFile::new());
+        let mut copies: Vec<tempfile::NamedTempFile> = Vec::new();
+        // Each copy imports only the next one, which keeps their order.
+        for path in self.files()?.iter().rev() {
+            let (_, mut file) = self.load(path)?;
+            file.remove(&[template::IMPORTS]);
+            let next = copies.last().map(|next| next.path().display().to_string());
+            file.set(&["imports"], Array::from_iter(next).into())?;
+            let copy = draft().and_then(|copy| fs::write(&copy, file.text()).map(|()| copy));
+            copies.push(copy.with_context(|| format!("making a temporary copy of {}", path.display()))?);
+        }
+        self.dump_of(copies.last().context("containerd has a main file")?.path())
+            .context("trying the changes on a copy")
+    }
+
+    fn dump_of(&self, config: &Path) -> Result<Dump> {
         let mut command = command(&self.service);
-        if self.config.exists() {
-            command.arg("--config").arg(&self.config);
+        if config.exists() {
+            command.arg("--config").arg(config);
         }
         let printed = service::output(command.args(["config", "dump"]));
         let printed = printed.with_context(|| format!("containerd rejects {} or an import", self.config.display()))?;
         Ok(Dump(Document::parse(&printed).context("reading `containerd config dump`")?))
     }
 
-    /// Returns its root, unless that is the default.
+    /// Returns the directory below which it keeps the layers of overlayfs, unless that is the default.
     pub(crate) fn custom_root(&self, Dump(dump): &Dump) -> Option<String> {
-        let named = self.service.flag(&["root"]).or(dump.string(&["root"])).map(|root| root.trim_end_matches('/'));
+        let of_overlayfs = dump.string(&["plugins", "io.containerd.snapshotter.v1.overlayfs", "root_path"]);
+        let of_containerd = self.service.flag(&["root"]).or(dump.string(&["root"]));
+        let named =
+            of_overlayfs.filter(|path| !path.is_empty()).or(of_containerd).map(|root| root.trim_end_matches('/'));
         // k3s may pass it in a flag, which it hides.
         let agent = self.config.ancestors().nth(3).filter(|_| self.layout == Layout::Rancher);
         let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
@@ -126,11 +179,11 @@ impl Containerd {
     }
 
     /// Returns the main file and its imports, in the order in which containerd loads them.
-    fn files(&self) -> Result<Vec<PathBuf>> {
+    pub(crate) fn files(&self) -> Result<Vec<PathBuf>> {
         let (mut files, mut next) = (vec![self.config.clone()], 0);
         while let Some(path) = files.get(next).cloned() {
             // Not those of the dump: from 2.2 on it shows a default that is never loaded.
-            for pattern in imports(&load(&path)?.1) {
+            for pattern in imports(&self.load(&path)?.1) {
                 // containerd 1.6 looks for a relative pattern in its working directory.
                 let is_pattern = pattern.to_string_lossy().contains('*');
                 let base = if is_pattern && self.version < (1, 7) {
@@ -138,7 +191,7 @@ impl Containerd {
                 } else {
                     path.parent().unwrap_or(&path)
                 };
-                for import in expand(&base.join(pattern)) {
+                for import in self.expand(&base.join(pattern)) {
                     if !files.contains(&import) {
                         files.push(import);
                     }
@@ -149,22 +202,56 @@ impl Containerd {
         Ok(files)
     }
 
+    /// Returns the files that match an absolute pattern after the planned changes, sorted.
+    fn expand(&self, pattern: &Path) -> Vec<PathBuf> {
+        let mut found = expand(pattern);
+        found.retain(|path| !self.planned.contains_key(path));
+        for (path, text) in &self.planned {
+            let is_match = path.iter().count() == pattern.iter().count()
+                && pattern
+                    .iter()
+                    .zip(path)
+                    .all(|(part, name)| matches(part.as_encoded_bytes(), name.as_encoded_bytes()));
+            if is_match && text.is_some() {
+                found.push(path.clone());
+            }
+        }
+        found.sort();
+        found
+    }
+
     /// Returns the changes that bring containerd up to `stage`; none if it is there, however it got there.
-    pub(crate) fn additions(&self, snapshotter: &Config, stage: Stage) -> Result<Vec<Change>> {
+    pub(crate) fn additions(&self, snapshotter: &Config, stage: Stage, mode: PullMode) -> Result<Vec<Change>> {
         self.check_version()?;
         let dump = self.dump()?;
-        if dump.missing(&snapshotter.address, stage).is_empty() {
+        let lacks_settings = !dump.missing(&snapshotter.address, stage).is_empty();
+        let sets_mode = stage == Stage::Selected
+            && (!mode.has_its_annotations(&dump) || (lacks_settings && mode != PullMode::Transfer));
+        if !lacks_settings && !sets_mode {
             return Ok(Vec::new());
         }
-        let plugin =
-            Plugin { address: &snapshotter.address, root: &snapshotter.root, remap_ids: service::kernel()? >= (5, 19) };
-        self.edit(drop_ins::SNAPSHOTTER, |files| settings::add(files, self.version.0, plugin, stage))
+        let has_mkfs = std::env::split_paths(service::PATH).any(|directory| directory.join("mkfs.erofs").exists());
+        let plugin = Plugin {
+            address: &snapshotter.address,
+            root: &snapshotter.root,
+            remap_ids: service::kernel()? >= (5, 19),
+            keeps_erofs: self.version >= (2, 3) && has_mkfs,
+        };
+        self.edit(drop_ins::SNAPSHOTTER, |files| {
+            if lacks_settings {
+                settings::add(files, self.version.0, plugin, stage)?;
+            }
+            if sets_mode {
+                settings::set_annotations(files, self.version.0, mode)?;
+            }
+            Ok(())
+        })
     }
 
     /// Returns the changes that `edit` makes to the files, in the order in which they are loaded. Those of a distribution go to `drop_in`.
     pub(crate) fn edit(&self, drop_in: &str, edit: impl FnOnce(&mut [Document]) -> Result<()>) -> Result<Vec<Change>> {
         let paths = self.files()?;
-        let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| load(path)).collect::<Result<_>>()?;
+        let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| self.load(path)).collect::<Result<_>>()?;
         edit(&mut files).with_context(|| format!("editing {}", self.config.display()))?;
         let edits = paths.iter().zip(texts).zip(files).filter(|(_, file)| file.text() != EMPTY);
         let changes: Vec<_> =
@@ -195,7 +282,7 @@ impl Containerd {
             paths.retain(|path| *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path));
         }
         for path in paths {
-            let (Some(before), mut file) = load(&path)? else { continue };
+            let (Some(before), mut file) = self.load(&path)? else { continue };
             let after = match journal.history(Reader::Containerd, &path) {
                 Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
                 history => {
@@ -260,76 +347,9 @@ impl Containerd {
         Ok(())
     }
 
-    /// Runs `steps`, which change files through the journal. If they fail, containerd gets its earlier files back.
-    pub(crate) async fn transaction(
-        &self,
-        journal: &mut Journal,
-        steps: impl AsyncFnOnce(&mut Transaction<'_>) -> Result<()>,
-    ) -> Result<()> {
-        let interrupted = journal.is_pending(Reader::Containerd);
-        // A containerd that is down has no CRI to lose.
-        let had_cri = self.has_cri().await.unwrap_or(false);
-        let mut transaction = Transaction { containerd: self, journal, had_cri, interrupted, restarted: interrupted };
-        let Err(error) = steps(&mut transaction).await else { return journal.settle(Reader::Containerd) };
-        let restarted = transaction.restarted;
-        if !journal.is_pending(Reader::Containerd) {
-            return Err(error);
-        }
-        let undo = async {
-            journal.roll_back(Reader::Containerd)?;
-            if restarted {
-                if !DropIns::of(self)?.is_some_and(|drop_ins| drop_ins.need_restart()) {
-                    self.dump()?;
-                }
-                self.restart(had_cri).await?;
-            }
-            journal.settle(Reader::Containerd)
-        };
-        Err(match undo.await {
-            Ok(()) => error.context("containerd's configuration was restored"),
-            Err(second) => error.context(format!("containerd also fails with its earlier configuration ({second:#})")),
-        })
-    }
-}
-
-/// Changes of containerd's configuration that stand or fall together.
-#[derive(Debug)]
-pub(crate) struct Transaction<'a> {
-    containerd: &'a Containerd,
-    pub(crate) journal: &'a mut Journal,
-    had_cri: bool,
-    /// A killed run has changed files, and may not have restarted containerd.
-    interrupted: bool,
-    restarted: bool,
-}
-
-impl Transaction<'_> {
-    /// Writes the files, has `check` judge containerd's reading of them, and restarts it if they changed or it is `stale`.
-    pub(crate) async fn apply(
-        &mut self,
-        changes: &[Change],
-        stale: bool,
-        check: impl Fn(&Dump) -> Result<()>,
-    ) -> Result<()> {
-        let drop_ins = DropIns::of(self.containerd)?;
-        let before = (drop_ins.is_some() && !changes.is_empty()).then(|| self.containerd.dump()).transpose()?;
-        self.journal.apply(Reader::Containerd, changes)?;
-        let judge = || {
-            let dump = self.containerd.dump()?;
-            check(&dump)?;
-            // A removal may well bring back what a drop-in has hidden.
-            let before = before.as_ref().filter(|before| before.stage() < dump.stage());
-            before.map_or(Ok(()), |before| drop_ins::check_other_settings(before, &dump))
-        };
-        let is_judged_later = drop_ins.is_some_and(|drop_ins| drop_ins.need_restart());
-        if !is_judged_later {
-            judge()?;
-        }
-        if std::mem::take(&mut self.interrupted) || stale || !changes.is_empty() {
-            self.restarted = true;
-            self.containerd.restart(self.had_cri).await?;
-        }
-        if is_judged_later { judge() } else { Ok(()) }
+    /// Whether its dump shows a change of Shoal's only after the distribution has generated its files anew.
+    pub(crate) fn dump_needs_restart(&self) -> Result<bool> {
+        Ok(DropIns::of(self)?.is_some_and(|drop_ins| drop_ins.need_restart()))
     }
 }
 
@@ -344,12 +364,6 @@ fn command(service: &Service) -> Command {
     // k3s is one program that acts by the name under which it is called.
     command.arg0("containerd").current_dir(&service.directory);
     command
-}
-
-pub(crate) fn load(path: &Path) -> Result<(Option<String>, Document)> {
-    let text = journal::read(path)?;
-    let file = Document::parse(text.as_deref().unwrap_or(EMPTY));
-    Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))
 }
 
 /// Returns the existing files that match an absolute pattern, sorted.

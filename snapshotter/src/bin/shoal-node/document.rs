@@ -25,6 +25,10 @@ impl Document {
         Ok(Self { source: source.to_owned(), printed: tree.to_string(), tree })
     }
 
+    pub(crate) fn root(&self) -> &Item {
+        self.tree.as_item()
+    }
+
     pub(crate) fn get(&self, path: &[&str]) -> Option<&Item> {
         path.iter().try_fold(self.tree.as_item(), |item, key| item.get(key))
     }

@@ -11,6 +11,10 @@ use crate::settings::NYDUS;
 /// With a snapshotter's name appended: the label that keeps a snapshot alive. An image's configuration names its top layer in it.
 pub(crate) const SNAPSHOT_REF: &str = "containerd.io/gc.ref.snapshot.";
 
+/// The advice for stranded images. It removes none, because a pinned or imported image may be in no registry.
+pub(crate) const RESTORE_LAYERS: &str = "get the layers of each image back with `ctr -n k8s.io content fetch IMAGE`, or with \
+                                         `ctr -n k8s.io images import FILE` if no registry has it";
+
 /// An image that a snapshotter neither has nor can unpack. kubelet takes it for present, and never pulls it again.
 #[derive(Debug, Clone)]
 pub(crate) struct Stranded {

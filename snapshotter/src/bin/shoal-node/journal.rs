@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use nydus_host::{input, private, text};
 use serde::{Deserialize, Serialize};
 
+use crate::pull_mode::PullMode;
 use crate::pulls::Selection;
 use crate::service::Service;
 
@@ -130,6 +131,8 @@ pub(crate) struct Kept {
     /// containerd gets the snapshotter, and not only the mirror.
     pub(crate) has_snapshotter: bool,
     pub(crate) pulls: Option<Selection>,
+    /// The mode for which containerd's files were last edited.
+    pub(crate) pull_mode: Option<PullMode>,
     pub(crate) kubelet: Option<Service>,
     /// The snapshotter's configuration.
     pub(crate) config: PathBuf,

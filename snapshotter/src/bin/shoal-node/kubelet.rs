@@ -12,11 +12,13 @@ use anyhow::{Context, Result, bail, ensure};
 use nydus_host::text;
 use serde_json::Value;
 
+use crate::containerd::Containerd;
 use crate::containerd::layout::Layout;
 use crate::document::line_end;
-use crate::http;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::service::{self, Distribution, Service};
+use crate::settings::names;
+use crate::{http};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
@@ -76,6 +78,20 @@ impl Kubelet {
     pub(crate) fn has_endpoint(&self) -> Result<bool> {
         let value = |key| anyhow::Ok(self.setting(key)?.map(|(_, value)| value).filter(|value| value != ""));
         Ok(value(KEY)?.is_some() && value(KEY)? != value("containerRuntimeEndpoint")?)
+    }
+
+    /// Returns the image service that its files name, unless that is one of `known`.
+    pub(crate) fn other_endpoint(&self, known: &[&Path]) -> Result<Option<String>> {
+        if self.service.flag(&[FLAG]).is_some() || !self.has_endpoint()? {
+            return Ok(None);
+        }
+        let endpoint = self.setting(KEY)?.and_then(|(_, value)| value.as_str().map(str::to_owned));
+        Ok(endpoint.filter(|endpoint| !known.iter().any(|socket| names(endpoint, socket))))
+    }
+
+    /// Whether a restart of containerd restarts it too.
+    pub(crate) fn shares_unit(&self, containerd: &Containerd) -> bool {
+        self.service.distribution().is_some() && self.service.unit == containerd.service.unit
     }
 
     /// Whether its unit has the flag from `shoal-node`.
@@ -203,7 +219,12 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
 }
 
 /// Writes the files and restarts kubelet. If it does not start, it gets its earlier files back.
-pub(crate) async fn apply(kubelet: Option<&Kubelet>, journal: &mut Journal, changes: &[Change]) -> Result<()> {
+pub(crate) async fn apply(
+    kubelet: Option<&Kubelet>,
+    containerd: &Containerd,
+    journal: &mut Journal,
+    changes: &[Change],
+) -> Result<()> {
     if changes.is_empty() && !journal.is_pending(Reader::Kubelet) {
         return Ok(());
     }
@@ -226,12 +247,6 @@ pub(crate) async fn apply(kubelet: Option<&Kubelet>, journal: &mut Journal, chan
 
 pub(crate) fn endpoint(socket: &Path) -> String {
     format!("unix://{}", socket.display())
-}
-
-fn names(endpoint: &str, socket: &Path) -> bool {
-    let path = Path::new(endpoint.trim_start_matches("unix://"));
-    // `/var/run` is a link to `/run`.
-    path == socket || path.strip_prefix("/var").is_ok_and(|rest| Path::new("/").join(rest) == socket)
 }
 
 fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {

@@ -12,6 +12,7 @@ macro_rules! say {
 }
 
 mod adopt;
+mod caveats;
 mod client;
 mod containerd;
 mod doctor;
@@ -24,6 +25,7 @@ mod kubelet;
 mod pod;
 mod providers;
 mod proxy;
+mod pull_mode;
 mod pulls;
 mod purge;
 mod reapply;

@@ -72,9 +72,11 @@ pub(crate) async fn run(command: Command, containerd: Option<PathBuf>) -> Result
             Command::Doctor { image } => installer::doctor(&Settings::load()?, image).await,
             Command::Uninstall { release, job } => hooks::uninstall(&release, job.as_deref()).await,
             Command::Test(release) => hooks::test(&release, &Settings::load()?).await,
-            Command::Leave { no_containerd } => {
-                installer::leave(&settings::Containerd { configure: !no_containerd, socket: containerd })
-            }
+            Command::Leave { no_containerd } => installer::leave(&settings::Containerd {
+                configure: !no_containerd,
+                socket: containerd,
+                take_over: false,
+            }),
         }
     };
     // The first process of a container has no default action for signals.

@@ -1,7 +1,7 @@
 //! `mirror`: sends containerd's own pulls through the mirror, and undoes that. The chart's installer does the same.
 
 pub(crate) mod config_path;
-mod folders;
+pub(crate) mod folders;
 mod hosts_file;
 
 use std::collections::BTreeMap;
@@ -14,9 +14,12 @@ use serde::{Deserialize, Serialize};
 use self::config_path::ConfigPath;
 use crate::Node;
 use crate::containerd::Containerd;
+use crate::containerd::edits::Edits;
+use crate::containerd::transaction::Transaction;
 use crate::install::NO_CHANGE;
 use crate::journal::{self, Change, Journal, Lock, Reader};
-use crate::settings::Dump;
+use crate::pull_mode::PullMode;
+use crate::settings::{Dump, NO_ANNOTATIONS};
 
 /// The mirror's default `listen`.
 const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4001));
@@ -81,7 +84,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let selection = Selection { all: options.all, named, mirror: options.address };
     let plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
     if options.dry_run {
-        let diffs: String = plan.config.iter().chain(&plan.hosts).map(Change::diff).collect();
+        let diffs: String = plan.config.changes.iter().chain(&plan.hosts).map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         return Ok(());
     }
@@ -104,7 +107,7 @@ pub(crate) struct Plan<'a> {
     hosts: Vec<Change>,
     /// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
     hosts_journal: Journal,
-    config: Vec<Change>,
+    config: Edits,
 }
 
 impl<'a> Plan<'a> {
@@ -114,12 +117,20 @@ impl<'a> Plan<'a> {
         containerd: Option<(&'a Containerd, &Dump)>,
         journal: &Journal,
     ) -> Result<Self> {
-        let setting = ConfigPath::of(containerd);
-        let config = match containerd {
-            None => Vec::new(),
-            Some(_) if selection.is_empty() => config_path::removals(&journal.pulls.config)?,
-            Some((containerd, dump)) => setting.additions(containerd, dump)?,
-        };
+        let mut setting = ConfigPath::usual();
+        let mut config = Edits::default();
+        match containerd {
+            None => {}
+            Some((containerd, dump)) if selection.is_empty() => {
+                setting = ConfigPath::of(containerd, dump, PullMode::Local);
+                config.unshare(containerd, journal)?;
+            }
+            Some((containerd, dump)) => {
+                let mode = sharing_mode(containerd, dump, journal)?;
+                setting = ConfigPath::of(containerd, dump, mode);
+                config.share(containerd, dump, mode)?;
+            }
+        }
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
         let hosts = folders::changes(&setting.directories(), selection, &mut hosts_journal)?;
         Ok(Self {
@@ -156,40 +167,30 @@ impl<'a> Plan<'a> {
 
     async fn configure(&self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {
         let Some(containerd) = self.containerd else { return Ok(None) };
-        let needs_restart = config_path::concerns_cri(&self.config)?;
         let by_request = (!may_configure).then(|| "make these changes, and restart containerd".to_owned());
         if let Some(step) = containerd.manual_step().or(by_request) {
-            let diffs: String = self.config.iter().map(Change::diff).collect();
-            return Ok(needs_restart.then(|| format!("{diffs}{step}")));
+            return Ok(self.config.needs_restart.then(|| format!("{}{step}", self.config.diff())));
         }
-        let earlier = journal.pulls.config.clone();
-        let was_killed = !earlier.is_empty() && journal.is_pending(Reader::Containerd);
-        let mut outcome = Ok(());
-        if was_killed || !self.config.is_empty() {
-            let check = |dump: &Dump| {
-                ensure!(
-                    self.selection.is_empty() || !config_path::is_missing(dump),
-                    "containerd does not take CRI's config_path from its files: set that by hand"
-                );
-                Ok(())
-            };
-            let new = self.config.iter().filter(|change| !self.selection.is_empty() && !earlier.contains(change));
-            journal.pulls.config.extend(new.cloned());
-            journal.kept.containerd = Some(containerd.service.clone());
-            let steps = containerd.transaction(journal, async |edits| {
-                edits.journal.apply(Reader::Containerd, &self.config)?;
-                edits.apply(&[], needs_restart, check).await
-            });
-            outcome = steps.await;
+        if journal.pulls.config.is_empty() && self.config.changes.is_empty() {
+            return Ok(None);
         }
-        let kept = match outcome {
-            Ok(()) if self.selection.is_empty() => Vec::new(),
-            Ok(()) => return Ok(None),
-            Err(_) => earlier,
+        let goal = |dump: &Dump| {
+            ensure!(
+                self.selection.is_empty() || !config_path::is_missing(dump),
+                "containerd does not take CRI's config_path from its files: set that by hand"
+            );
+            Ok(())
         };
-        if std::mem::replace(&mut journal.pulls.config, kept) != journal.pulls.config {
-            journal.save()?;
-        }
-        outcome.map(|()| None)
+        journal.kept.containerd = Some(containerd.service.clone());
+        Transaction::run(containerd, journal, async |change| change.apply(&self.config, false, goal).await).await?;
+        Ok(None)
     }
+}
+
+/// Returns the mode for a change of sharing alone. The snapshotter's key keeps pulls local until `install` or `reapply` takes it back.
+pub(crate) fn sharing_mode(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<PullMode> {
+    Ok(match PullMode::choose(containerd, dump, journal)? {
+        PullMode::Transfer if dump.cri_switch(NO_ANNOTATIONS) == Some(false) => PullMode::LocalForHosts,
+        mode => mode,
+    })
 }

@@ -14,14 +14,15 @@ use nydus_host::text;
 
 use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
+use crate::containerd::edits::Edits;
 use crate::containerd::layout::Layout;
 use crate::containerd::{Containerd, template};
-use crate::journal::{self, Change, Journal, Lock, Reader};
+use crate::journal::{self, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
-use crate::pulls::Plan;
-use crate::pulls::config_path::{self, ConfigPath};
+use crate::pull_mode::PullMode;
+use crate::pulls::{self, Plan, config_path};
 use crate::service::Service;
-use crate::settings::{Dump, Stage};
+use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
 use crate::{Node, retire, service};
 
 /// For another run, and for the image service. The unit's start has a timeout too.
@@ -87,28 +88,64 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
 }
 
 /// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on purpose.
-fn has_lost_snapshotter(journal: &Journal, dump: &Dump) -> bool {
-    let is_lost = match dump.stage() {
-        Stage::Absent => true,
-        Stage::Registered => dump.cri_switch("disable_snapshot_annotations") == Some(true),
-        Stage::Selected => false,
-    };
-    is_lost && journal.kept.has_snapshotter && dump.other_snapshotter().is_none()
+fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, dump: &Dump) -> Result<bool> {
+    let has_other = dump.other_snapshotter().is_some() || dump.other_plugin(&[&journal.kept.socket]).is_some();
+    if has_other || !journal.kept.has_snapshotter {
+        return Ok(false);
+    }
+    match dump.stage() {
+        Stage::Absent => Ok(true),
+        Stage::Registered if journal.kept.pull_mode == Some(PullMode::Transfer) => {
+            has_lost_section(containerd, journal)
+        }
+        Stage::Registered => Ok(dump.cri_switch(NO_ANNOTATIONS) == Some(true)),
+        Stage::Selected => Ok(false),
+    }
+}
+
+/// With the transfer service Shoal changes no second value in CRI's section, so only the files show whether that was replaced.
+fn has_lost_section(containerd: &Containerd, journal: &Journal) -> Result<bool> {
+    for path in containerd.files()?.iter().rev() {
+        let (text, file) = containerd.load(path)?;
+        if settings::has_selection(&file) {
+            // An operator would change the line that Shoal has written.
+            return Ok(journal.history(Reader::Containerd, path).is_none_or(|history| history.original == text));
+        }
+    }
+    Ok(true)
+}
+
+/// Follows a containerd that was upgraded, or a key by which the operator has changed the way of pulling. Returns whether files changed.
+fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
+    let dump = containerd.dump()?;
+    if !journal.kept.has_snapshotter || dump.stage() < Stage::Selected {
+        return Ok(false);
+    }
+    let edits = Edits::follow_mode(containerd, &dump, journal)?;
+    if edits.changes.is_empty() {
+        return Ok(false);
+    }
+    write(containerd, journal, |journal| edits.write(journal))?;
+    Ok(true)
 }
 
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
     let dump = containerd.dump()?;
+    let is_lost = has_lost_snapshotter(&containerd, journal, &dump)?;
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
-        let changes = ConfigPath::of(Some((&containerd, &dump))).additions(&containerd, &dump)?;
-        journal.pulls.config.retain(|earlier| changes.iter().all(|change| change.path != earlier.path));
-        journal.pulls.config.extend(changes.clone());
-        write(&containerd, journal, &changes)?;
+        let mut edits = Edits::default();
+        edits.share(&containerd, &dump, pulls::sharing_mode(&containerd, &dump, journal)?)?;
+        journal.pulls.config.retain(|earlier| edits.changes.iter().all(|change| change.path != earlier.path));
+        write(&containerd, journal, |journal| edits.write(journal))?;
     }
-    if has_lost_snapshotter(journal, &dump) && !journal.kept.is_falling_back {
+    if is_lost && !journal.kept.is_falling_back {
         // A retirement needs the plugin to remove its snapshots.
         let stage = if is_leaving(journal) { Stage::Registered } else { Stage::Selected };
-        write(&containerd, journal, &containerd.additions(&node(journal).snapshotter()?, stage)?)?;
+        let edits = Edits::install(&containerd, journal, &node(journal).snapshotter()?, stage)?;
+        write(&containerd, journal, |journal| edits.write(journal))?;
+    } else {
+        follow_mode(&containerd, journal)?;
     }
     hosts(&containerd, journal).await
 }
@@ -139,19 +176,27 @@ async fn generated(journal: &mut Journal) -> Result<()> {
     journal.kept.containerd = Some(service.clone());
     journal.save()?;
     let containerd = Containerd::of(service, None)?;
-    if has_lost_snapshotter(journal, &containerd.dump()?) && !is_leaving(journal) {
+    if has_lost_snapshotter(&containerd, journal, &containerd.dump()?)? && !is_leaving(journal) {
         fallback::begin(journal)?;
-    } else if let Some(drop_ins) = DropIns::of(&containerd)?
-        && let Some(change) = drop_ins.renewal(&containerd)?
-        && let Some(unit) = &containerd.service.unit
+    } else if let Some(unit) = &containerd.service.unit
+        && renew_drop_in(&containerd, journal)?
     {
-        write(&containerd, journal, &[change])?;
         // The restart ends this process, and runs another.
         journal.settle(Reader::Containerd)?;
-        say!("restarting {unit}, because Shoal's copy of CRI's settings was out of date");
+        say!("restarting {unit}, because Shoal's drop-in was out of date");
         return service::systemctl(&["restart", "--no-block", unit]).map(drop);
     }
     hosts(&containerd, journal).await
+}
+
+/// Returns whether it has changed.
+fn renew_drop_in(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
+    let Some(drop_ins) = DropIns::of(containerd)? else { return Ok(false) };
+    let renewal = drop_ins.renewal(containerd)?;
+    if renewal.is_some() {
+        write(containerd, journal, |journal| journal.apply(Reader::Containerd, renewal.as_slice()))?;
+    }
+    Ok(follow_mode(containerd, journal)? || renewal.is_some())
 }
 
 async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
@@ -161,8 +206,9 @@ async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
     Ok(())
 }
 
-fn write(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> Result<()> {
-    let outcome = journal.apply(Reader::Containerd, changes).and_then(|()| containerd.dump());
+/// Undoes the edit if containerd rejects the result.
+fn write(containerd: &Containerd, journal: &mut Journal, edit: impl FnOnce(&mut Journal) -> Result<()>) -> Result<()> {
+    let outcome = edit(journal).and_then(|()| containerd.dump());
     if outcome.is_err() {
         journal.roll_back(Reader::Containerd)?;
     }

@@ -6,13 +6,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nydus_host::text;
 use nydus_snapshotter::config::Config;
 use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
 use crate::containerd::Containerd;
+use crate::containerd::edits::Edits;
+use crate::containerd::transaction::Transaction;
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
 use crate::kubelet::{self, Kubelet};
@@ -25,7 +27,7 @@ const UNIT: &str = "shoal-retire.service";
 const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
 const DOCKER_CONFIG: &str = "/etc/docker/daemon.json";
 const POLL: Duration = Duration::from_secs(2);
-/// How long kubelet gets to finish with containers that have just ended, before containerd is restarted under it.
+/// How long kubelet gets to finish with containers that have just ended, before they lose their snapshots.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -141,13 +143,23 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
         return Ok(());
     }
     let (snapshotter, containerd, kubelet) = (node.snapshotter()?, Containerd::find(node).await?, Kubelet::find()?);
-    containerd.dump()?;
+    if let Some(address) = containerd.dump()?.other_plugin(&[&snapshotter.address, &journal.kept.socket]) {
+        bail!(
+            "containerd's proxy_plugins.nydus is another product's, at {address}, and would lose its snapshots: run \
+             `shoal-node mirror --off`, and purge Shoal's package instead"
+        );
+    }
     let changes = kubelet::removals(kubelet.as_ref(), journal, &snapshotter.address)?;
-    kubelet::apply(kubelet.as_ref(), journal, &changes).await?;
+    let restarts_both = manual_step(&containerd, journal).is_none()
+        && kubelet.as_ref().is_some_and(|kubelet| kubelet.shares_unit(&containerd));
+    if !restarts_both {
+        kubelet::apply(kubelet.as_ref(), &containerd, journal, &changes).await?;
+    }
     journal.kept.kubelet = None;
     journal.kept.has_snapshotter &= !journal.retirement.no_containerd;
     journal.save()?;
-    let step = step_back(&containerd, &snapshotter, journal, Stage::Registered).await?;
+    let of_kubelet = restarts_both.then_some(&changes[..]);
+    let step = step_back(&containerd, &snapshotter, journal, Stage::Registered, of_kubelet).await?;
     journal.kept.is_falling_back = false;
     journal.kept.is_deselected = true;
     journal.save()?;
@@ -158,27 +170,41 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     Ok(())
 }
 
-/// Takes containerd back to `stage`. Returns what the operator has to do instead, if anything.
+fn manual_step(containerd: &Containerd, journal: &Journal) -> Option<String> {
+    let by_request = journal.retirement.no_containerd.then(|| "make these changes, and restart containerd".to_owned());
+    containerd.manual_step().or(by_request)
+}
+
+/// Takes containerd back to `stage`, with the changes of a kubelet in its unit. Returns what the operator has to do instead, if anything.
 async fn step_back(
     containerd: &Containerd,
     snapshotter: &Config,
     journal: &mut Journal,
     stage: Stage,
+    of_kubelet: Option<&[Change]>,
 ) -> Result<Option<String>> {
-    let changes = containerd.removals(journal, stage)?;
+    let mut edits = Edits::retire(containerd, journal, stage)?;
     let running = async || containerd.running_stage(&snapshotter.root).await;
-    let stale = service::retry(Duration::from_secs(60), |_| true, running).await? > stage;
-    let manual = containerd.manual_step();
-    let by_request = journal.retirement.no_containerd.then(|| "make these changes, and restart containerd".to_owned());
-    if let Some(step) = manual.or(by_request) {
-        let diffs: String = changes.iter().map(Change::diff).collect();
-        return Ok((stale || containerd.dump()?.stage() > stage).then(|| format!("the operator:\n{diffs}{step}")));
+    let running = service::retry(Duration::from_secs(60), |_| true, running).await?;
+    if let Some(step) = manual_step(containerd, journal) {
+        let is_due = running > stage || containerd.dump()?.stage() > stage;
+        return Ok(is_due.then(|| format!("the operator:\n{}{step}", edits.diff())));
+    }
+    // containerd does not call a plugin that has no snapshots, so it may keep that until its next start.
+    if stage == Stage::Absent && !containerd.dump_needs_restart()? {
+        edits.needs_restart = false;
     }
     let check = |dump: &Dump| {
         ensure!(dump.stage() <= stage, "containerd's files still name nydus: remove it from them by hand");
         Ok(())
     };
-    containerd.transaction(journal, async |edits| edits.apply(&changes, stale, check).await).await.map(|()| None)
+    let steps = Transaction::run(containerd, journal, async |change| {
+        if let Some(changes) = of_kubelet {
+            change.include_kubelet(changes)?;
+        }
+        change.apply(&edits, running == Stage::Selected, check).await
+    });
+    steps.await.map(|()| None)
 }
 
 /// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep their files.
@@ -311,7 +337,9 @@ async fn unregister(
         client.detach(&id).await?;
     }
     remove_stranded(containerd).await?;
-    let is_registered = client.has_snapshotter(NYDUS).await?;
+    // A purge that was interrupted has stopped the snapshotter, whose name the running containerd still knows.
+    let is_registered = client.has_snapshotter(NYDUS).await?
+        && (journal.kept.has_snapshotter || containerd.dump()?.stage() > Stage::Absent);
     for client in client.namespaces().await? {
         if let Some(name) = remove_snapshots(&client, NYDUS, is_registered).await? {
             return Ok(Some(format!("whatever still refers to the snapshot {name} of namespace {}", client.namespace)));
@@ -320,7 +348,7 @@ async fn unregister(
     if std::mem::take(&mut journal.kept.has_snapshotter) {
         journal.save()?;
     }
-    step_back(containerd, snapshotter, journal, Stage::Absent).await
+    step_back(containerd, snapshotter, journal, Stage::Absent, None).await
 }
 
 /// Leaves no trace of the snapshots in containerd, which would break a later installation. Returns one that has to stay for now.

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use toml_edit::{Array, ArrayOfTables, Item, Table, TableLike, Value};
 
 use crate::document::Document;
+use crate::pull_mode::{self, PullMode};
 
 /// The snapshotter's name in containerd.
 pub(crate) const NYDUS: &str = "nydus";
@@ -16,6 +17,10 @@ pub(crate) const OVERLAYFS: &str = "overlayfs";
 
 pub(crate) const PLUGIN: &[&str] = &["proxy_plugins", NYDUS];
 const ANNOTATIONS: &[&str] = &["proxy_plugins", NYDUS, "exports", "enable_remote_snapshot_annotations"];
+/// Local pulls name the image to the snapshotter only if this key of CRI is false, and that value makes all pulls local.
+pub(crate) const NO_ANNOTATIONS: &str = "disable_snapshot_annotations";
+/// The platform of the entry for EROFS images in the default `unpack_config`.
+const EROFS_PLATFORM: &str = "linux(+erofs)";
 const UNPACK: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "unpack_config"];
 /// CRI's section in files of version 1, of version 2, and for containerd 2.x.
 const CRI: [&[&str]; 3] = [
@@ -25,11 +30,7 @@ const CRI: [&[&str]; 3] = [
 ];
 
 fn cri_keys() -> [(&'static str, Value); 3] {
-    [
-        ("snapshotter", NYDUS.into()),
-        ("disable_snapshot_annotations", false.into()),
-        ("discard_unpacked_layers", false.into()),
-    ]
+    [("snapshotter", NYDUS.into()), (NO_ANNOTATIONS, false.into()), ("discard_unpacked_layers", false.into())]
 }
 
 /// Whether `add` may set this key.
@@ -41,6 +42,13 @@ pub(crate) fn is_own_key(key: &[String]) -> bool {
 
 fn below<'a>(table: &[&'a str], key: &'a str) -> Vec<&'a str> {
     [table, &[key]].concat()
+}
+
+/// Whether an address in a configuration file stands for `socket`.
+pub(crate) fn names(address: &str, socket: &Path) -> bool {
+    let path = Path::new(address.trim_start_matches("unix://"));
+    // `/var/run` is a link to `/run`.
+    path == socket || path.strip_prefix("/var").is_ok_and(|rest| Path::new("/").join(rest) == socket)
 }
 
 /// How far containerd uses the snapshotter.
@@ -60,13 +68,12 @@ pub(crate) struct Plugin<'a> {
     pub(crate) root: &'a Path,
     /// Whether the kernel can map the owners of layers.
     pub(crate) remap_ids: bool,
+    /// Whether the default `unpack_config`, which ours replaces, unpacks EROFS images on this node.
+    pub(crate) keeps_erofs: bool,
 }
 
 /// Adds the settings of `stage` to the files of containerd `major`.x, given in the order in which it loads them.
 pub(crate) fn add(files: &mut [Document], major: u32, plugin: Plugin<'_>, stage: Stage) -> Result<()> {
-    let last = |files: &[Document], path: &[&str]| files.iter().rposition(|file| file.get(path).is_some());
-    let owner = |files: &[Document], path: &[&str]| last(files, if major == 1 { &path[..2] } else { path });
-
     let file = &mut files[last(files, PLUGIN).unwrap_or(0)];
     let text = |path: &Path| Value::from(&*path.to_string_lossy());
     file.set(&below(PLUGIN, "type"), "snapshot".into())?;
@@ -80,57 +87,132 @@ pub(crate) fn add(files: &mut [Document], major: u32, plugin: Plugin<'_>, stage:
         return Ok(());
     }
 
-    let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
-    // A file of version 2 also gets the section that containerd 2.x will read after an upgrade.
-    let wanted = match (major, version) {
-        (1, ..=1) => [true, false, false],
-        (1, _) => [false, true, true],
-        _ => [false, false, true],
-    };
-    for (section, is_wanted) in CRI.into_iter().zip(wanted) {
-        for (key, value) in cri_keys() {
-            let path = below(section, key);
-            // containerd 2.x may migrate a key of an older section over the new one.
-            let found = owner(files, &path).filter(|_| is_wanted || major > 1);
-            if let Some(index) = found.or(is_wanted.then_some(0)) {
-                files[index].set(&path, value)?;
-            }
-        }
+    for (key, value) in cri_keys().into_iter().filter(|(key, _)| *key != NO_ANNOTATIONS) {
+        set_cri(files, major, key, &value)?;
     }
-    if wanted[2] {
-        add_unpacker(&mut files[owner(files, UNPACK).unwrap_or(0)])?;
+    if wanted_sections(files, major)[2] {
+        add_unpacker(&mut files[owner(files, major, UNPACK).unwrap_or(0)], plugin)?;
     }
     Ok(())
 }
 
-fn add_unpacker(file: &mut Document) -> Result<()> {
-    let present = unpackers(file);
-    let names: &[&str] = match &present[..] {
-        // A list replaces the default one.
-        [] => &[OVERLAYFS, NYDUS],
-        _ if present.contains(&NYDUS) => &[],
-        _ => &[NYDUS],
-    };
-    if file.get(UNPACK).is_none() {
-        file.insert(UNPACK, Item::ArrayOfTables(ArrayOfTables::new()))?;
+/// Gives [`NO_ANNOTATIONS`] the value that `mode` needs.
+pub(crate) fn set_annotations(files: &mut [Document], major: u32, mode: PullMode) -> Result<()> {
+    if mode != PullMode::Transfer {
+        return set_cri(files, major, NO_ANNOTATIONS, &false.into());
     }
-    for name in names {
-        let entry = Table::from_iter([("platform", "linux"), ("snapshotter", name)]);
-        match file.get_mut(UNPACK) {
-            Some(Item::ArrayOfTables(list)) => list.push(entry),
-            other => other
-                .and_then(Item::as_array_mut)
-                .context("unpack_config is not a list")?
-                .push(entry.into_inline_table()),
+    for file in files {
+        for path in CRI.map(|section| below(section, NO_ANNOTATIONS)) {
+            if file.holds(&path, &false.into()) {
+                file.set(&path, true.into())?;
+            }
         }
     }
     Ok(())
+}
+
+pub(crate) fn has_annotations(file: &Document) -> bool {
+    CRI.iter().any(|section| file.holds(&below(section, NO_ANNOTATIONS), &false.into()))
+}
+
+/// Whether a file names any snapshotter for CRI.
+pub(crate) fn has_selection(file: &Document) -> bool {
+    CRI.iter().any(|section| file.get(&below(section, "snapshotter")).is_some())
+}
+
+fn last(files: &[Document], path: &[&str]) -> Option<usize> {
+    files.iter().rposition(|file| file.get(path).is_some())
+}
+
+/// Returns the file that has the last word on a plugin's key.
+fn owner(files: &[Document], major: u32, path: &[&str]) -> Option<usize> {
+    last(files, if major == 1 { &path[..2] } else { path })
+}
+
+/// Says for each of [`CRI`] whether it needs the settings.
+fn wanted_sections(files: &[Document], major: u32) -> [bool; 3] {
+    let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
+    // A file of version 2 also gets the section that containerd 2.x will read after an upgrade.
+    match (major, version) {
+        (1, ..=1) => [true, false, false],
+        (1, _) => [false, true, true],
+        _ => [false, false, true],
+    }
+}
+
+fn set_cri(files: &mut [Document], major: u32, key: &str, value: &Value) -> Result<()> {
+    for (section, is_wanted) in CRI.into_iter().zip(wanted_sections(files, major)) {
+        let path = below(section, key);
+        // containerd 2.x may migrate a key of an older section over the new one.
+        let found = owner(files, major, &path).filter(|_| is_wanted || major > 1);
+        if let Some(index) = found.or(is_wanted.then_some(0)) {
+            files[index].set(&path, value.clone())?;
+        }
+    }
+    Ok(())
+}
+
+fn add_unpacker(file: &mut Document, plugin: Plugin<'_>) -> Result<()> {
+    if unpackers(file).contains(&NYDUS) {
+        return Ok(());
+    }
+    let entry = |platform, snapshotter| Table::from_iter([("platform", platform), ("snapshotter", snapshotter)]);
+    let mut added = Vec::new();
+    // A list replaces the default one.
+    if unpackers(file).is_empty() {
+        added.push(entry("linux", OVERLAYFS));
+        if plugin.keeps_erofs {
+            let mut erofs = entry(EROFS_PLATFORM, "erofs");
+            erofs.extend([("differ", Value::from("erofs")), ("optional", true.into())]);
+            added.push(erofs);
+        }
+    }
+    // The operator's platforms, differ and layer types for overlayfs hold for the snapshotter too.
+    for theirs in unpack_entries(file).filter(|entry| unpacker(*entry) == OVERLAYFS) {
+        let values = theirs.iter().filter_map(|(key, item)| Some((key, item.as_value()?.clone().decorated(" ", ""))));
+        let mut copy = Table::from_iter(values);
+        copy.insert("snapshotter", NYDUS.into());
+        added.push(copy);
+    }
+    if !unpackers(file).contains(&OVERLAYFS) {
+        added.push(entry("linux", NYDUS));
+    }
+    if file.get(UNPACK).is_none() {
+        file.insert(UNPACK, Item::ArrayOfTables(ArrayOfTables::new()))?;
+    }
+    match file.get_mut(UNPACK) {
+        Some(Item::ArrayOfTables(list)) => list.extend(added),
+        other => other
+            .and_then(Item::as_array_mut)
+            .context("unpack_config is not a list")?
+            .extend(added.into_iter().map(Table::into_inline_table)),
+    }
+    Ok(())
+}
+
+fn unpack_entries(file: &Document) -> impl Iterator<Item = &dyn TableLike> {
+    (0..).map_while(|index: usize| file.get(UNPACK)?.get(index)?.as_table_like())
+}
+
+fn unpacker(entry: &dyn TableLike) -> &str {
+    entry.get("snapshotter").and_then(Item::as_str).unwrap_or_default()
+}
+
+/// Whether an entry only repeats one of containerd's default list.
+fn is_default_unpacker(entry: &dyn TableLike) -> bool {
+    // A dump lists the other keys too.
+    let is_set = |(_, item): &(&str, &Item)| {
+        item.as_str() != Some("")
+            && item.as_bool() != Some(false)
+            && item.as_array().is_none_or(|list| !list.is_empty())
+    };
+    entry.get("platform").and_then(Item::as_str) == Some(EROFS_PLATFORM)
+        || (unpacker(entry) == OVERLAYFS && entry.iter().filter(is_set).count() == 2)
 }
 
 /// Returns the snapshotters for which the transfer service unpacks.
 fn unpackers(file: &Document) -> Vec<&str> {
-    let entries = (0..).map_while(|index: usize| file.get(UNPACK)?.get(index));
-    entries.map(|entry| entry.get("snapshotter").and_then(Item::as_str).unwrap_or_default()).collect()
+    unpack_entries(file).map(unpacker).collect()
 }
 
 /// Takes the settings beyond `stage` out of a file, with the values of `original`, the file before the first installation.
@@ -141,6 +223,8 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
         for (key, value) in cri_keys() {
             let path = below(section, key);
             match before.and_then(|file| file.get(&path)?.as_value()) {
+                // Either value of this key may be ours.
+                None if key == NO_ANNOTATIONS => file.remove(&path),
                 _ if !file.holds(&path, &value) => {}
                 Some(old) => file.set(&path, old.clone())?,
                 None => file.remove(&path),
@@ -149,7 +233,7 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
         file.prune(section, before);
     }
     if unpackers(file).contains(&NYDUS) {
-        let is_other = |entry: &dyn TableLike| entry.get("snapshotter").and_then(Item::as_str) != Some(NYDUS);
+        let is_other = |entry: &dyn TableLike| unpacker(entry) != NYDUS;
         match file.get_mut(UNPACK) {
             Some(Item::ArrayOfTables(list)) => list.retain(|entry| is_other(entry)),
             Some(Item::Value(Value::Array(list))) => {
@@ -158,15 +242,8 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
             _ => {}
         }
         let before = Some(original).filter(|file| !unpackers(file).contains(&NYDUS));
-        let first = file.get(UNPACK).and_then(|list| list.get(0)?.as_table_like());
-        // A dump lists the other keys too.
-        let is_set = |(_, item): &(&str, &Item)| {
-            item.as_str() != Some("")
-                && item.as_bool() != Some(false)
-                && item.as_array().is_none_or(|list| !list.is_empty())
-        };
-        let is_default =
-            unpackers(file) == [OVERLAYFS] && first.is_some_and(|entry| entry.iter().filter(is_set).count() == 2);
+        let is_default = matches!(unpackers(file)[..], [OVERLAYFS] | [OVERLAYFS, "erofs"])
+            && unpack_entries(file).all(is_default_unpacker);
         if is_default && before.is_none_or(|file| unpackers(file).is_empty()) {
             file.remove(UNPACK);
         }
@@ -202,6 +279,11 @@ impl Dump {
         self.cri_snapshotter().filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name))
     }
 
+    /// Returns the socket of a plugin `nydus` that is none of `ours`.
+    pub(crate) fn other_plugin(&self, ours: &[&Path]) -> Option<&str> {
+        self.0.string(&below(PLUGIN, "address")).filter(|address| !ours.iter().any(|socket| names(address, socket)))
+    }
+
     pub(crate) fn stage(&self) -> Stage {
         match self.0.get(PLUGIN) {
             _ if self.cri_snapshotter() == Some(NYDUS) => Stage::Selected,
@@ -218,7 +300,8 @@ impl Dump {
         ];
         let mut missing = Vec::new();
         if let Some(section) = self.cri().filter(|_| stage == Stage::Selected) {
-            wanted.extend(cri_keys().map(|(key, value)| (below(section, key), value)));
+            let keys = cri_keys().into_iter().filter(|(key, _)| *key != NO_ANNOTATIONS || pull_mode::is_local(self));
+            wanted.extend(keys.map(|(key, value)| (below(section, key), value)));
             if section == CRI[2] {
                 wanted.push((ANNOTATIONS.to_vec(), "true".into()));
                 missing.extend((!unpackers(&self.0).contains(&NYDUS)).then(|| "an unpack_config for nydus".to_owned()));

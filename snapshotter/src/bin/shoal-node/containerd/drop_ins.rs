@@ -7,8 +7,9 @@ use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use toml::{Table, Value};
 
-use super::{Containerd, Layout, imports, load, template};
+use super::{Containerd, Layout, imports, template};
 use crate::journal::{self, Change};
+use crate::pulls::config_path;
 use crate::settings::{self, Dump, Stage};
 
 /// The snapshotter's settings. A later file wins.
@@ -47,7 +48,7 @@ pub(crate) struct DropIns {
 impl DropIns {
     /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template that we cannot edit.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
-        let (_, main) = load(&containerd.config)?;
+        let (_, main) = containerd.load(&containerd.config)?;
         let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
         let merge = |on_1_x| if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
         if containerd.layout == Layout::K0s {
@@ -178,12 +179,15 @@ fn key_for(major: u32, key: &[String]) -> Vec<String> {
     moved.into_iter().map(str::to_owned).collect()
 }
 
-/// Fails if two dumps differ in anything but the snapshotter's settings. Names no value, because some are passwords.
+/// Fails if two dumps differ in anything but Shoal's settings. Names no value, because some are passwords.
 pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
     let old = values(Some(&before.0.text()))?;
     let new = values(Some(&after.0.text()))?;
     let is_changed = |(key, value): &(&Vec<String>, &Value)| {
-        !value.is_table() && new.get(*key) != Some(value) && key[0] != "imports" && !settings::is_own_key(key)
+        let is_ours = key[0] == "imports" || settings::is_own_key(key);
+        // Sharing never empties one of its keys, but a replaced section would.
+        let is_for_sharing = config_path::is_own_key(key) && new.get(*key).is_some_and(|new| new.as_str() != Some(""));
+        !value.is_table() && new.get(*key) != Some(value) && !is_ours && !is_for_sharing
     };
     let changed: Vec<String> = old.iter().filter(is_changed).map(|(key, _)| key.join(".")).collect();
     ensure!(changed.is_empty(), "Shoal's drop-in would also change {}", changed.join(", "));

@@ -1,10 +1,14 @@
 //! Edits of real files, judged by the installed containerd and by those in `SHOAL_CONTAINERD`.
 
+mod pull_modes;
+
 use nydus_snapshotter::processes::RANCHER_CONFIG;
 use nydus_test_support::needs::{Need, met, program};
 
+use super::edits::Edits;
 use super::*;
-use crate::pulls::config_path::{self, ConfigPath};
+use crate::pull_mode;
+use crate::pulls::{self, config_path};
 
 const SAMPLE: &str = include_str!("../../../../../config/containerd.toml");
 const DEBIAN: &str = r#"version = 2
@@ -84,10 +88,21 @@ impl Fixture {
         fs::read_to_string(self.directory.path().join(name)).expect("read")
     }
 
+    fn plan(&self, stage: Stage) -> Edits {
+        Edits::install(&self.containerd, &self.journal, &self.snapshotter, stage).expect("planned")
+    }
+
+    fn dump(&self) -> Dump {
+        self.containerd.dump().expect("accepted")
+    }
+
     fn install(&mut self) -> Dump {
         for stage in [Stage::Registered, Stage::Selected] {
-            let changes = self.containerd.additions(&self.snapshotter, stage).expect("planned");
-            self.journal.apply(Reader::Containerd, &changes).expect("written");
+            let edits = self.plan(stage);
+            let rehearsed = self.containerd.after(&edits.changes).dump().expect("accepted");
+            edits.write(&mut self.journal).expect("written");
+            let plugins = |dump: Dump| toml::from_str::<toml::Table>(&dump.0.text()).expect("valid").remove("plugins");
+            assert_eq!(plugins(rehearsed), plugins(self.dump()));
         }
         self.journal.settle(Reader::Containerd).expect("saved");
         let (dump, version) = (self.containerd.dump().expect("accepted"), self.containerd.version);
@@ -196,7 +211,7 @@ fn manual_installation_is_recognized() {
     for mut node in all() {
         let own = format!("{DEBIAN}# Our last line.\n");
         node.write("config.toml", &[&own, &*SAMPLE.replace("version = 2\n", "")].concat());
-        assert_eq!(node.containerd.additions(&node.snapshotter, Stage::Selected).expect("planned"), []);
+        assert_eq!(node.plan(Stage::Selected).changes, []);
         node.retire();
         assert_eq!(node.read("config.toml"), own);
     }
@@ -208,8 +223,13 @@ fn created_file_is_deleted() {
     for mut node in all() {
         let path = node.containerd.config.clone();
         fs::remove_file(&path).expect("removed");
-        let mut files = [load(&path).expect("a new file").1];
-        let plugin = Plugin { address: &node.snapshotter.address, root: &node.snapshotter.root, remap_ids: true };
+        let mut files = [node.containerd.load(&path).expect("a new file").1];
+        let plugin = Plugin {
+            address: &node.snapshotter.address,
+            root: &node.snapshotter.root,
+            remap_ids: true,
+            keeps_erofs: false,
+        };
         settings::add(&mut files, node.containerd.version.0, plugin, Stage::Selected).expect("added");
         node.journal
             .apply(Reader::Containerd, Change::new(&path, None, Some(files[0].text())).as_slice())
@@ -225,8 +245,9 @@ fn version_4_gets_only_new_section() {
     let text = "version = 4\n\n[plugins.'io.containerd.server.v1.grpc']\n  address = '/run/c.sock'\n";
     let original = Document::parse(text).expect("valid");
     let mut files = [original.clone()];
-    let plugin = Plugin { address: Path::new("/s"), root: Path::new("/r"), remap_ids: false };
+    let plugin = Plugin { address: Path::new("/s"), root: Path::new("/r"), remap_ids: false, keeps_erofs: true };
     settings::add(&mut files, 2, plugin, Stage::Selected).expect("added");
+    settings::set_annotations(&mut files, 2, PullMode::Local).expect("set");
     let installed = files[0].text();
     assert!(
         installed.contains("version = 4") && !installed.contains("grpc.v1.cri") && !installed.contains("remap-ids")
@@ -241,7 +262,7 @@ fn version_4_gets_only_new_section() {
 fn killed_run_can_be_undone() {
     for mut node in all() {
         node.write("config.toml", DEBIAN);
-        let changes = node.containerd.additions(&node.snapshotter, Stage::Selected).expect("planned");
+        let changes = node.plan(Stage::Selected).changes;
         node.journal.apply(Reader::Containerd, &changes).expect("written");
         let next = Journal::open(node.directory.path()).expect("read");
         assert!(next.is_pending(Reader::Containerd));
@@ -290,13 +311,14 @@ fn lost_setting_is_named() {
 }
 
 #[test]
-fn list_of_directories_avoids_the_transfer_service() {
+fn list_of_directories_is_shortened_for_the_transfer_service() {
     for mut node in all() {
         let text = format!("{EMPTY}[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/a:/b'\n");
         node.write("config.toml", &text);
         let made = node.set_config_path().expect("planned");
         assert_eq!(config_path::concerns_cri(&made).expect("valid"), node.containerd.version >= (2, 1));
-        assert!(!config_path::is_missing(&node.containerd.dump().expect("accepted")));
+        assert!(!config_path::is_missing(&node.dump()));
+        assert_eq!(pull_mode::is_local(&node.dump()), node.containerd.version < (2, 1));
         node.write("config.toml", &format!("# Later.\n{}", node.read("config.toml")));
         node.unset_config_path(&made);
         assert_eq!(node.read("config.toml"), format!("# Later.\n{text}"));
@@ -330,7 +352,7 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             node.generate(DISCARDING);
             let before = node.containerd.dump().expect("accepted");
             assert!(node.containerd.custom_root(&before).expect("not the default").ends_with("/agent/containerd"));
-            let changes = node.containerd.additions(&node.snapshotter, Stage::Registered).expect("planned");
+            let changes = node.plan(Stage::Registered).changes;
             node.journal.apply(Reader::Containerd, &changes).expect("written");
             node.generate(DISCARDING);
             drop_ins::check_other_settings(&before, &node.install()).expect("nothing else changes");
@@ -420,13 +442,14 @@ impl Fixture {
     /// Sets `config_path`, and returns the changes.
     fn set_config_path(&mut self) -> Result<Vec<Change>> {
         let dump = self.containerd.dump()?;
-        let changes = ConfigPath::of(Some((&self.containerd, &dump))).additions(&self.containerd, &dump)?;
-        self.journal.apply(Reader::Containerd, &changes)?;
-        Ok(changes)
+        let mut edits = Edits::default();
+        edits.share(&self.containerd, &dump, pulls::sharing_mode(&self.containerd, &dump, &self.journal)?)?;
+        edits.write(&mut self.journal)?;
+        Ok(edits.changes)
     }
 
     fn unset_config_path(&mut self, made: &[Change]) {
-        let changes = config_path::removals(made).expect("planned");
+        let changes = config_path::removals(&self.containerd, made).expect("planned");
         self.journal.apply(Reader::Containerd, &changes).expect("written");
     }
 }

@@ -15,8 +15,9 @@ use crate::document::Document;
 use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::{self, ProviderPaths};
-use crate::settings::{NYDUS, OVERLAYFS, Stage};
-use crate::{Node, adopt, images, proxy, service};
+use crate::pull_mode::{self, Idle};
+use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
+use crate::{Node, adopt, caveats, images, proxy, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
@@ -42,6 +43,11 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     if !missing.is_empty() {
         found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
     }
+    let checked = verifiers(found, &containerd, &dump, &journal);
+    found.check(checked, "correct that, and run this command again");
+    for caveat in caveats::list(&containerd, &dump, config) {
+        found.note(caveat);
+    }
     let running = containerd.running_stage(&config.root).await.context("it does not answer");
     let unit = containerd.service.own_unit("containerd").unwrap_or("containerd").trim_end_matches(".service");
     let running = found.check(running, format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"))?;
@@ -60,6 +66,16 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     Some(())
 }
 
+/// An idle verifier is a problem if Shoal's settings are the only cause.
+fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<()> {
+    match pull_mode::idle_verifiers(containerd, dump, journal)? {
+        Some(Idle { what, fix: Some(fix) }) => found.problem(what, fix),
+        Some(Idle { what, fix: None }) => found.note(what),
+        None => {}
+    }
+    Ok(())
+}
+
 async fn layers(found: &mut Findings, client: &Client, config: &Config, running: Stage) -> Result<()> {
     let mut lost = 0;
     for client in client.namespaces().await? {
@@ -74,7 +90,7 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
     let stranded = if running == Stage::Selected { images::stranded(client, NYDUS).await? } else { Vec::new() };
     let (adoptable, others): (Vec<_>, Vec<_>) =
         stranded.into_iter().partition(|image| image.holders.contains(OVERLAYFS));
-    for (images, fix) in [(adoptable, "run `shoal-node adopt`"), (others, "remove them with `crictl rmi`")] {
+    for (images, fix) in [(adoptable, "run `shoal-node adopt`"), (others, images::RESTORE_LAYERS)] {
         if !images.is_empty() {
             let names = images::summary(&images);
             found.problem(format!("pods cannot start from {names}: only another snapshotter has their layers"), fix);

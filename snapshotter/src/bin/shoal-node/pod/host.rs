@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns, unshare};
 use nydus_host::{input, private};
 
@@ -33,6 +33,14 @@ pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + 
         drop(sender.send(joined.and_then(|()| work())));
     });
     result.await.context("the thread that works on the node has ended")?
+}
+
+/// Runs `work` to its end from within [`enter`]. The threads of the pod's runtime do not see the node's sockets.
+pub(super) fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
+    // A new thread shares the namespace of this one, which may be in a runtime already.
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work());
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .map_err(|_| anyhow!("the thread that calls containerd has ended"))?
 }
 
 /// Returns a path in the chart's directory, which is the directory itself for an empty name.

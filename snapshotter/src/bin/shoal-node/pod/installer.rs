@@ -3,12 +3,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nydus_host::text;
 
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, mirror, package, pulls, requirements};
+use crate::install::REFUSED;
+use crate::journal::{self, Journal};
+use crate::pull_mode::{self, Idle};
 use crate::settings::Stage;
 use crate::{purge, selinux};
 
@@ -27,8 +30,10 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     if state == State::Absent {
         return retire(settings).await;
     }
-    if settings.snapshotter.is_some() {
+    if let Some(snapshotter) = settings.snapshotter.clone() {
         host::enter(requirements::check).await?;
+        let containerd = settings.containerd.clone();
+        host::enter(move || package::check_node(&snapshotter, &containerd).context(REFUSED)).await?;
     }
     provide(&settings).await?;
     let (wanted, name) = (settings.clone(), node.to_owned());
@@ -89,18 +94,16 @@ async fn retire(settings: Settings) -> Result<()> {
 }
 
 fn set_up(settings: &Settings, node: &str) -> Result<()> {
-    // Pods run without it, and `find_drift` keeps this one from becoming ready.
-    let set_pulls = || {
-        if let Err(error) = pulls::set(&settings.pulls(), &settings.containerd) {
-            say!("{}", text::report(&*error));
-        }
-    };
-    set_pulls();
+    // Pods run without sharing, and `find_drift` keeps this one from becoming ready.
+    let report = |error: anyhow::Error| say!("{}", text::report(&*error));
+    if settings.snapshotter.is_some() || package::is_installed() {
+        pulls::prepare(&settings.pulls(), &settings.containerd).unwrap_or_else(report);
+    }
     match &settings.snapshotter {
         Some(snapshotter) => package::install(snapshotter, &settings.containerd, node)?,
-        // Without the snapshotter's settings, CRI may pull in another way.
-        None => package::retire(&settings.containerd, host::state("package")).map(|()| set_pulls())?,
+        None => package::retire(&settings.containerd, host::state("package"))?,
     }
+    pulls::set(&settings.pulls(), &settings.containerd).unwrap_or_else(report);
     pulls::set_boot_hook(settings.snapshotter.is_none())
 }
 
@@ -161,9 +164,22 @@ pub(super) fn ready() -> Result<()> {
     Ok(())
 }
 
+/// Runs on a node that has no `shoal-node` of its own.
+fn check_verifiers(containerd: &Containerd) -> Result<()> {
+    let Some((containerd, dump)) = containerd.inspect() else { return Ok(()) };
+    match pull_mode::idle_verifiers(&containerd, &dump, &Journal::open(Path::new(journal::DIRECTORY))?)? {
+        Some(Idle { what, fix: Some(fix) }) => bail!("{what}: {fix}. In place of that command, delete this pod"),
+        Some(Idle { what, fix: None }) => say!("{what}"),
+        None => {}
+    }
+    Ok(())
+}
+
 pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result<()> {
     if settings.snapshotter.is_none() {
         say!("this node runs only the mirror, which counts {} members", mirror::members().await?);
+        let containerd = settings.containerd.clone();
+        host::enter(move || check_verifiers(&containerd)).await?;
         return find_drift(settings).await.map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift)));
     }
     let containerd = settings.containerd.clone();

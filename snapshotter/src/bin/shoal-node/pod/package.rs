@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::cli::Cli;
-use nydus_snapshotter::config::Settings;
+use nydus_snapshotter::config::{ADDRESS, Settings};
 use nydusd::config::Template;
 use serde_json::Value;
 
@@ -17,10 +18,13 @@ use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
 use crate::containerd::SOCKET;
 use crate::document::Document;
+use crate::install::refusals::Request;
 use crate::install::{IMAGE_SERVICE, NO_CHANGE};
+use crate::journal::{self, Journal};
+use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
+use crate::service;
 use crate::settings::Stage;
-use crate::{journal, service};
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 pub(super) const CONFIGURATION: &str = "/etc/nydus";
@@ -31,12 +35,34 @@ pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its val
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const CACHES: Directories = Directories("nydusd-directories");
 
-pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
+/// Refuses a node as `install` would, but before the package is on it.
+pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
+    if is_ours() {
+        return Ok(());
+    }
+    let address = snapshotter.files.get("config.toml").and_then(|file| file["address"].as_str());
+    let socket = Path::new(address.unwrap_or(ADDRESS));
+    // A snapshotter that has only lost its configuration is still the chart's.
+    let has_other = !host::state("package").exists() && UnixStream::connect(socket).is_ok();
     ensure!(
-        is_ours() || !Path::new(CONFIGURATION).join("config.toml").exists(),
-        "this node has a Shoal or Nydus that the chart did not install: remove it and {CONFIGURATION}/config.toml, or \
-         leave the node out with nodeSelector"
+        !has_other && !Path::new(CONFIGURATION).join("config.toml").exists(),
+        "it has a Shoal or Nydus that the chart did not install: remove that and {CONFIGURATION}/config.toml, leave the node out \
+         with nodeSelector, or run only the mirror with snapshotter.enabled=false"
     );
+    // `install` reports a containerd that cannot be inspected.
+    let Some((found, dump)) = containerd.inspect() else { return Ok(()) };
+    let kubelet = if snapshotter.kubelet { Kubelet::find()? } else { None };
+    let request = Request {
+        socket,
+        kubelet: kubelet.as_ref(),
+        edits_containerd: containerd.configure,
+        takes_over: containerd.take_over,
+    };
+    let journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    host::block_on(async || request.check(&found, &dump, &journal).await)
+}
+
+pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
     host::await_earlier_step()?;
     let root = own_root(containerd)?;
     let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
@@ -72,7 +98,8 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
     let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
-    [vec!["install".into(), kubelet.into()], containerd.flags()].concat()
+    let take_over = containerd.take_over.then_some("--take-over");
+    ["install", kubelet].into_iter().chain(take_over).map(OsString::from).chain(containerd.flags()).collect()
 }
 
 /// Returns how far the operator has configured containerd. If that is beyond `known`, adopts the node's layers and prints the next changes.
@@ -131,6 +158,10 @@ pub(super) fn retire(containerd: &Containerd, last: PathBuf) -> Result<()> {
         files::remove(Path::new(CONFIGURATION))?;
     }
     directories.into_iter().try_for_each(|directory| files::remove(&directory))
+}
+
+pub(super) fn is_installed() -> bool {
+    is_ours() && Path::new(PROGRAM).exists()
 }
 
 fn is_ours() -> bool {

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 
 use super::settings::Containerd;
-use super::{files, host, requirements};
+use super::{files, host, package, requirements};
 use crate::journal::{self, Journal, Lock};
 use crate::pulls::{Plan, Selection};
 use crate::{purge, service};
@@ -20,9 +20,18 @@ pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> 
     Ok(())
 }
 
+/// Writes only the `hosts.toml` files. The `install` or `retire` that follows changes the rest within its own restart. Runs on the node.
+pub(super) fn prepare(selection: &Selection, containerd: &Containerd) -> Result<()> {
+    apply(selection, &Containerd { configure: false, ..containerd.clone() }).map(drop)
+}
+
 /// Restores containerd's files, and deletes the journal unless a snapshotter needs it. Runs on the node.
 pub(super) fn remove(containerd: &Containerd) -> Result<()> {
-    set(&Selection::default(), containerd)?;
+    if package::is_installed() {
+        prepare(&Selection::default(), containerd)?;
+    } else {
+        set(&Selection::default(), containerd)?;
+    }
     set_boot_hook(false)?;
     if Path::new("/etc/nydus/config.toml").exists() { Ok(()) } else { files::remove(Path::new(journal::DIRECTORY)) }
 }
@@ -49,7 +58,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
 }
 
 fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String>> {
-    let work = async || {
+    host::block_on(async || {
         let _lock = Lock::take()?;
         let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
         if journal.pulls.are_the_charts == selection.is_empty() {
@@ -60,9 +69,5 @@ fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String
         let found = containerd.inspect();
         let plan = Plan::new(selection, found.as_ref().map(|(found, dump)| (found, dump)), &journal)?;
         plan.apply(&mut journal, containerd.configure).await
-    };
-    // The threads of the pod's runtime do not see the node's sockets. A new thread shares the namespace of this one.
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work());
-    std::thread::scope(|scope| scope.spawn(run).join())
-        .map_err(|_| anyhow!("the thread that edits containerd has ended"))?
+    })
 }

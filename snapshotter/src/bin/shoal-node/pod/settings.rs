@@ -42,9 +42,12 @@ pub(super) struct Settings {
 }
 
 #[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Containerd {
     pub(super) configure: bool,
     pub(super) socket: Option<PathBuf>,
+    #[serde(default)]
+    pub(super) take_over: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]

@@ -5,12 +5,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use nydus_snapshotter::hosts::local_pull_causes;
 use toml_edit::Item;
 
+use super::folders;
 use crate::containerd::Containerd;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::document::Document;
-use crate::journal::{self, Change};
+use crate::journal::Change;
+use crate::pull_mode::{self, PullMode};
 use crate::settings::Dump;
 
 const DIRECTORY: &str = "/etc/containerd/certs.d";
@@ -34,34 +37,48 @@ fn in_force(Dump(dump): &Dump) -> Option<(Key, &str)> {
     CRI.into_iter().rev().find_map(|key| Some((key, dump.string(key)?)))
 }
 
-fn is_empty(dump: &Dump) -> bool {
-    in_force(dump).is_some_and(|(_, value)| value.is_empty())
+/// Whether sharing may set this key.
+pub(crate) fn is_own_key(key: &[String]) -> bool {
+    CRI.into_iter().chain([TRANSFER, LOCAL_PULL]).any(|own| own == key)
 }
 
-/// Whether CRI's pulls read no `hosts.toml` of ours.
+/// Whether CRI's pulls read no `hosts.toml` of ours. The transfer service takes a list for the name of one directory.
 pub(crate) fn is_missing(dump: &Dump) -> bool {
-    in_force(dump).is_some_and(|(_, value)| value.is_empty() || is_misread(dump, value))
+    in_force(dump).is_some_and(|(_, value)| value.is_empty() || (value.contains(':') && !pull_mode::is_local(dump)))
 }
 
-/// From containerd 2.1 on CRI pulls through the transfer service, which takes a list for one directory. Each of these settings stops that.
-fn is_misread(dump: &Dump, value: &str) -> bool {
-    let defaults = [(LOCAL_PULL[2], false), ("discard_unpacked_layers", false), ("disable_snapshot_annotations", true)];
-    value.contains(':') && defaults.into_iter().all(|(key, default)| dump.cri_switch(key) == Some(default))
+/// Whether local pulls find a registry's folder that the transfer service would not. Sharing shortens a list to its first directory.
+pub(crate) fn has_hosts_beyond_transfer(containerd: &Containerd, dump: &Dump, is_sharing: bool) -> Result<bool> {
+    let list = match in_force(dump) {
+        Some((_, "")) if containerd.version >= (2, 2) => ConfigPath::usual(),
+        Some((_, value)) if value.contains(':') => ConfigPath(value.into()),
+        _ => return Ok(false),
+    };
+    for directory in list.directories().iter().skip(is_sharing.into()) {
+        if folders::list(directory)?.iter().any(|path| path.is_dir()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// The operator's value, or else the one to set: directories, separated by colons.
+/// The value that sharing needs: directories, separated by colons.
 #[derive(Debug)]
 pub(crate) struct ConfigPath(String);
 
 impl ConfigPath {
-    pub(crate) fn of(containerd: Option<(&Containerd, &Dump)>) -> Self {
-        let both = format!("{DIRECTORY}:{DOCKER_DIRECTORY}");
-        let Some((containerd, dump)) = containerd else { return Self(both) };
-        Self(match in_force(dump) {
-            Some((_, value)) if !value.trim_matches(':').is_empty() => value.into(),
-            _ if containerd.version >= (2, 2) && Path::new(DOCKER_DIRECTORY).exists() => both,
-            _ => DIRECTORY.into(),
-        })
+    pub(crate) fn usual() -> Self {
+        Self(format!("{DIRECTORY}:{DOCKER_DIRECTORY}"))
+    }
+
+    /// Returns the operator's value, or else the default, as far as pulls in `mode` can read it.
+    pub(crate) fn of(containerd: &Containerd, dump: &Dump, mode: PullMode) -> Self {
+        let whole = match in_force(dump) {
+            Some((_, value)) if !value.trim_matches(':').is_empty() => Self(value.into()),
+            _ if containerd.version >= (2, 2) && Path::new(DOCKER_DIRECTORY).exists() => Self::usual(),
+            _ => Self(DIRECTORY.into()),
+        };
+        if mode == PullMode::Transfer { Self(whole.directories()[0].display().to_string()) } else { whole }
     }
 
     /// Returns at least one.
@@ -69,23 +86,24 @@ impl ConfigPath {
         self.0.split(':').filter(|directory| !directory.is_empty()).map(PathBuf::from).collect()
     }
 
-    /// Returns the changes that set it where it is empty, and make CRI read all of it.
-    pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump) -> Result<Vec<Change>> {
+    /// Returns the changes that set it, and keep CRI pulling in `mode`.
+    pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<Vec<Change>> {
         // A drop-in cannot take a setting away.
         let copies = self.directories().into_iter().next().filter(|_| matches!(DropIns::of(containerd), Ok(None)));
         refuse_older_settings(dump, copies.as_deref())
             .with_context(|| format!("{} is left as it is", containerd.config.display()))?;
-        containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump))
+        containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump, mode))
     }
 
-    fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump) -> Result<()> {
+    fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<()> {
         let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
         let is_old = containerd.version.0 == 1;
         // On containerd 1.x an import replaces a plugin's whole section.
         let owner = |files: &[Document], key: Key| {
             files.iter().rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
-        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_empty(dump)) {
+        let is_new = in_force(dump).is_some_and(|(_, value)| value != self.0);
+        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_new) {
             let has_mirrors = |file: &&mut Document| {
                 file.get(&mirrors(key)).and_then(Item::as_table_like).is_some_and(|table| !table.is_empty())
             };
@@ -96,9 +114,17 @@ impl ConfigPath {
                 files[index].set(key, self.0.as_str().into())?;
             }
         }
-        if is_misread(dump, &self.0) {
-            let index = owner(files, LOCAL_PULL).unwrap_or(0);
-            files[index].set(LOCAL_PULL, true.into())?;
+        let switch = match mode {
+            // In this mode the key can only be Shoal's.
+            PullMode::Transfer => (dump.cri_switch(LOCAL_PULL[2]) == Some(true)).then_some(false),
+            // `registry.mirrors` has just gone, and may have been the only cause of local pulls.
+            PullMode::Local | PullMode::LocalForHosts => {
+                matches!(local_pull_causes(dump.0.root())[..], [] | ["registry.mirrors"]).then_some(true)
+            }
+        };
+        if let Some(is_local) = switch {
+            let has_key = files.iter().rposition(|file| file.get(LOCAL_PULL).is_some());
+            files[has_key.or(owner(files, LOCAL_PULL)).unwrap_or(0)].set(LOCAL_PULL, is_local.into())?;
         }
         // k0s restarts containerd for any drop-in, and this key is not worth that.
         if version > 1 && dump.0.string(TRANSFER) == Some("") && DropIns::of(containerd)?.is_none() {
@@ -152,10 +178,10 @@ fn parse(text: &Option<String>) -> Result<Document> {
 }
 
 /// Returns the changes that undo those that were `made`, and keep later edits.
-pub(crate) fn removals(made: &[Change]) -> Result<Vec<Change>> {
+pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<Change>> {
     let mut texts = BTreeMap::new();
     for change in made.iter().rev() {
-        let found = journal::read(&change.path)?;
+        let found = containerd.read(&change.path)?;
         let (_, text) = texts.entry(&change.path).or_insert((found.clone(), found));
         if *text == change.after {
             text.clone_from(&change.before);

@@ -143,7 +143,8 @@ fn certificates(folder: &Path) -> Result<Table> {
     Ok(keys.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key.into(), list.into())).collect())
 }
 
-fn list(directory: &Path) -> Result<BTreeSet<PathBuf>> {
+/// Lists a directory, which may be missing.
+pub(crate) fn list(directory: &Path) -> Result<BTreeSet<PathBuf>> {
     match fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
         other => other.with_context(|| format!("listing {}", directory.display())),

@@ -2,9 +2,10 @@
 //!
 //! The way back is a whole `install`, because the layers that overlayfs unpacks meanwhile must be adopted.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use nydus_host::text;
 
 use super::{is_leaving, node, open};
 use crate::client::Client;
@@ -19,6 +20,8 @@ const UNIT: &str = "shoal-fallback.service";
 /// Well within systemd's 90 s for a start.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_secs(5);
+/// A failed installation may have restarted containerd, so the pause after each grows fourfold up to this.
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Falls back, before containerd starts, unless the snapshotter runs.
 pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result<()> {
@@ -32,9 +35,10 @@ pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result
     }
     let containerd = Containerd::of(containerd.clone(), None)?;
     // The dump fails where k0s has not written its files yet.
-    let is_by_choice = containerd
-        .dump()
-        .is_ok_and(|dump| dump.stage() < Stage::Selected && !super::has_lost_snapshotter(journal, &dump));
+    let is_by_choice = match containerd.dump() {
+        Ok(dump) => dump.stage() < Stage::Selected && !super::has_lost_snapshotter(&containerd, journal, &dump)?,
+        Err(_) => false,
+    };
     if is_by_choice && !journal.kept.is_falling_back {
         return Ok(());
     }
@@ -52,7 +56,11 @@ pub(super) fn begin(journal: &mut Journal) -> Result<()> {
     }
     let program = std::env::current_exe().context("finding this program")?;
     let mut command = std::process::Command::new("systemd-run");
-    command.args(["--quiet", "--collect", "--no-block", "--unit", UNIT]).arg(program).args(["reapply", "snapshotter"]);
+    command.args(["--quiet", "--collect", "--no-block", "--unit", UNIT]);
+    command
+        .args(["--property=Restart=on-failure", "--property=RestartSec=30"])
+        .arg(program)
+        .args(["reapply", "snapshotter"]);
     service::output(&mut command).map(drop)
 }
 
@@ -65,19 +73,28 @@ pub(super) fn release_kubelet(journal: &mut Journal, kubelet: &Kubelet) -> Resul
     kubelet::reload_unit(journal)
 }
 
-/// Waits until the snapshotter answers and the services have started, and installs. Gives way to any other `install` or `retire`.
+/// Waits until the snapshotter answers and the services have started, and installs until that succeeds. Gives way to any other `install`
+/// or `retire`.
 pub(super) async fn end() -> Result<()> {
+    let mut pause = POLL;
+    let mut next_try = Instant::now();
     loop {
         tokio::time::sleep(POLL).await;
         let journal = open()?;
         if !journal.kept.is_falling_back {
             return Ok(());
         }
+        if Instant::now() < next_try {
+            continue;
+        }
         // The logs of those services say why they are down.
         let Ok(node) = started_node(&journal).await else { continue };
         let _lock = Lock::take()?;
         if open()?.kept.is_falling_back && !retire::is_under_way() {
-            return install::repeat(&node, journal.kept.kubelet.is_some()).await;
+            let Err(error) = install::repeat(&node, journal.kept.kubelet.is_some()).await else { return Ok(()) };
+            pause = (4 * pause).min(MAX_PAUSE);
+            next_try = Instant::now() + pause;
+            say!("{}; trying again in {}", text::report(&*error), humantime::format_duration(pause));
         }
     }
 }
