@@ -24,7 +24,7 @@ use crate::kubelet::Kubelet;
 use crate::pull_mode::PullMode;
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
-use crate::{Node, http};
+use crate::{Node, http, starts};
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The start of a new file. Every containerd from 1.6 on reads this version.
@@ -340,6 +340,7 @@ impl Containerd {
             }
             Ok(())
         };
+        starts::wait(&client).await;
         service::restart(unit, is_ready).await?;
         if had_cri && !self.has_cri().await? {
             bail!("containerd's CRI did not start: {}", self.cri_error().await?.unwrap_or_default());

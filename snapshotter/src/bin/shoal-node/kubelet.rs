@@ -18,7 +18,7 @@ use crate::document::line_end;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::service::{self, Distribution, Service};
 use crate::settings::names;
-use crate::{http};
+use crate::{http, starts};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
@@ -235,6 +235,7 @@ pub(crate) async fn apply(
     };
     let mut outcome = journal.apply(Reader::Kubelet, changes);
     if outcome.is_ok() {
+        starts::wait(&containerd.client().impatient()).await;
         outcome = restart(journal).await;
     }
     if let Err(error) = &outcome {

@@ -33,6 +33,7 @@ mod retire;
 mod selinux;
 mod service;
 mod settings;
+mod starts;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
