@@ -2,6 +2,7 @@
 
 mod cri;
 mod local_pulls;
+mod runtime;
 mod section;
 mod survey;
 
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 pub use cri::Cri;
 #[doc(hidden)]
 pub use local_pulls::local_pull_causes;
+pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
 
 use crate::daemons::template;
@@ -57,6 +59,8 @@ pub(crate) struct Watcher {
     caller: watch::Receiver<Option<i32>>,
     /// Held while files are read.
     state: Mutex<State>,
+    /// A copy from the state, for callers that must not wait for files.
+    runtime: Mutex<Runtime>,
     handover: Mutex<Option<Handover>>,
     is_mirror_failing: AtomicBool,
 }
@@ -88,6 +92,7 @@ impl Watcher {
         let saved =
             input::read(&file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
         let Saved { hosts, cri } = saved.unwrap_or_default();
+        let runtime = Mutex::new(cri.runtime.clone());
         let state = Mutex::new(State { cri, survey: Survey::saved(hosts), ..State::default() });
         hosts::follow(file.clone());
         let watcher = Arc::new(Self {
@@ -96,12 +101,18 @@ impl Watcher {
             mirror,
             caller,
             state,
+            runtime,
             handover: Mutex::default(),
             is_mirror_failing: AtomicBool::new(false),
         });
         watcher.update();
         tokio::spawn(watcher.clone().run());
         watcher
+    }
+
+    /// Returns containerd's settings as of the last [`Self::refresh`].
+    pub(crate) fn runtime(&self) -> Runtime {
+        lock(&self.runtime).clone()
     }
 
     async fn run(self: Arc<Self>) {
@@ -132,10 +143,14 @@ impl Watcher {
         let mut is_outdated = state.survey.is_outdated();
         if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
             match Cri::of_process(pid) {
-                Ok(cri) => is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri,
+                Ok(cri) => {
+                    lock(&self.runtime).clone_from(&cri.runtime);
+                    is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri;
+                }
                 Err(error) => tracing::warn!(
                     error = text::report(&*error),
-                    "cannot read containerd's configuration; if it has a config_path, set remote.mirrors_config.dir to that"
+                    "cannot read containerd's configuration, so its settings for overlayfs and runtime handlers are not followed; \
+                     if it has a config_path, set remote.mirrors_config.dir to that"
                 ),
             }
         }

@@ -37,6 +37,8 @@ pub(crate) const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-di
 pub(crate) const COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
 /// Requests the overlay option `volatile`.
 pub const VOLATILE: &str = "containerd.io/snapshot/overlay.volatile";
+/// The directory of a snapshot's files, for tools that inspect them.
+pub(crate) const UPPER_DIRECTORY: &str = "containerd.io/snapshot/overlay.upperdir";
 /// The UID mapping of a user namespace, `inner:outer:size`.
 pub const UID_MAP: &str = "containerd.io/snapshot/uidmapping";
 /// The GID mapping, in the same format.

@@ -153,6 +153,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         config.estargz.then_some(indexer),
     );
     snapshots.set_plain(plain);
+    snapshots.set_watcher(hosts);
     helper.inspect(|program| snapshots.set_helper(program));
     snapshots.wait_for_removals(sync_remove);
 
@@ -184,7 +185,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
             tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");
         }
     });
-    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics).with_hosts(hosts)));
+    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
         && let Err(error) = crate::notify::send(&address, "READY=1")

@@ -31,6 +31,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemons::{Daemons, Lower};
+use crate::hosts::{Runtime, Watcher};
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
@@ -68,6 +69,7 @@ struct Inner {
     /// If `None`, eStargz layers are unpacked.
     indexer: Option<Indexer>,
     plain: OnceLock<Arc<PlainImages>>,
+    watcher: OnceLock<Arc<Watcher>>,
     /// The type of mounts on lazy images, if it is not `overlay`.
     helper: OnceLock<&'static str>,
     walks: Walks,
@@ -102,6 +104,7 @@ impl Snapshots {
             cache,
             indexer,
             plain: OnceLock::new(),
+            watcher: OnceLock::new(),
             helper: OnceLock::new(),
             walks: Walks::default(),
             probes: readability::Probes::default(),
@@ -114,6 +117,17 @@ impl Snapshots {
 
     pub(crate) fn set_plain(&self, plain: Arc<PlainImages>) {
         self.inner.plain.get_or_init(|| plain);
+    }
+
+    pub(crate) fn set_watcher(&self, watcher: Arc<Watcher>) {
+        self.inner.watcher.get_or_init(|| watcher);
+    }
+
+    /// Catches up with containerd, which may have got a new host, or have restarted with other settings, a moment ago.
+    async fn refresh_settings(&self) {
+        if let Some(watcher) = self.inner.watcher.get() {
+            watcher.refresh().await;
+        }
     }
 
     /// Has `program` mount the overlays on lazy images.
@@ -140,6 +154,7 @@ impl Snapshots {
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
         check_not_empty("key", &key)?;
+        self.refresh_settings().await;
         // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
@@ -211,6 +226,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
+        self.refresh_settings().await;
         let (record, layer, chain, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
         let served = match chain.image {
             None => None,
@@ -319,7 +335,7 @@ impl Snapshots {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
-        if self.inner.sync_remove.load(Ordering::Relaxed) {
+        if self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime().overlayfs.sync_remove {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         Ok(())
@@ -330,7 +346,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`.
     pub async fn stat(&self, key: String) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.stat(&key)).await
+        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.labelled(record))).await
     }
 
     /// Changes labels.
@@ -341,7 +357,7 @@ impl Snapshots {
         self.blocking(move |inner| {
             let before = inner.meta.stat(&key)?;
             let after = inner.meta.update(&key, &labels, &fields)?;
-            admission::note_update(&inner.layout, &before, &after).map(|()| after)
+            admission::note_update(&inner.layout, &before, &after).map(|()| inner.labelled(after))
         })
         .await
     }
@@ -352,7 +368,8 @@ impl Snapshots {
     /// `InvalidArgument` for an invalid filter.
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-        let mut all = self.blocking(|inner| inner.meta.list()).await?;
+        let all = self.blocking(|inner| inner.meta.list()).await?;
+        let mut all = Vec::from_iter(all.into_iter().map(|(name, record)| (name, self.inner.labelled(record))));
         all.retain(|(name, record)| {
             filters.admit(FilterSubject {
                 kind: record.kind.name(),
@@ -423,6 +440,19 @@ impl Snapshots {
 }
 
 impl Inner {
+    fn runtime(&self) -> Runtime {
+        self.watcher.get().map(|watcher| watcher.runtime()).unwrap_or_default()
+    }
+
+    /// Follows overlayfs's `upperdir_label`. A lazy layer gets no label, because no directory has its files.
+    fn labelled(&self, mut record: Record) -> Record {
+        if self.runtime().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
+            let upper = self.layout.upper(record.id).to_string_lossy().into_owned();
+            record.labels.insert(labels::UPPER_DIRECTORY.to_owned(), upper);
+        }
+        record
+    }
+
     fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Steps, Vec<Record>)> {
         let (ancestors, records): (Vec<Ancestor>, Vec<Record>) = self.meta.ancestors(parent)?.into_iter().unzip();
         let is_on_plain = records.first().is_some_and(|parent| labels::is_skipped(&parent.labels));
@@ -473,6 +503,7 @@ impl Inner {
             id_map: layer.id_map.as_ref(),
         };
         let mut mounts = mounts::on(subject, &chain.local, image, &self.layout, self.overlay);
+        mounts::add_options(&mut mounts, self.runtime().overlayfs.mount_options, image.is_some());
         if let Some((kind, id)) = self.helper.get().zip(chain.image.filter(|_| image.is_some())) {
             mounts.iter_mut().try_for_each(|mount| self.through_helper(mount, kind, record.id, id))?;
         }

@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::metrics::{Metrics, Operation};
-use crate::hosts::Watcher;
 use crate::meta::{Kind, Record};
 use crate::snapshots::Snapshots;
 use crate::snapshots::mounts::Mount;
@@ -30,17 +29,12 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 pub struct Service {
     snapshots: Snapshots,
     metrics: Arc<Metrics>,
-    hosts: Option<Arc<Watcher>>,
 }
 
 impl Service {
     /// Serves `snapshots`.
     pub fn new(snapshots: Snapshots, metrics: Arc<Metrics>) -> Self {
-        Self { snapshots, metrics, hosts: None }
-    }
-
-    pub(crate) fn with_hosts(self, hosts: Arc<Watcher>) -> Self {
-        Self { hosts: Some(hosts), ..self }
+        Self { snapshots, metrics }
     }
 
     /// Runs a call to completion, even if the caller disconnects.
@@ -83,10 +77,6 @@ impl Service {
         };
         let snapshots = self.snapshots.clone();
         let labels = labels.into_iter().collect();
-        // The pull may have gone through a host that was configured a moment ago.
-        if let Some(hosts) = &self.hosts {
-            hosts.refresh().await;
-        }
         let gone = CancellationToken::new();
         // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();

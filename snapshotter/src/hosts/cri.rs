@@ -1,4 +1,4 @@
-//! The `registry` section of containerd's configuration. Its API does not show that from 2.0 on, so its program prints it.
+//! What the snapshotter follows in containerd's configuration. Its API does not show that from 2.0 on, so its program prints it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,6 +15,8 @@ use nydus_registry::credentials::IDENTITY;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+use super::Runtime;
+
 const CONFIG: &str = "/etc/containerd/config.toml";
 const DUMP_TIMEOUT: Duration = Duration::from_secs(15);
 /// CRI's section from containerd 2.0 on, before, and in files of version 1.
@@ -22,7 +24,7 @@ const SECTIONS: [&str; 3] = ["io.containerd.cri.v1.images", "io.containerd.grpc.
 
 const TRANSFER: &str = "io.containerd.transfer.v1.local";
 
-/// How CRI reaches registries.
+/// How CRI reaches registries and runs containers.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(missing_debug_implementations, reason = "it holds passwords")]
@@ -35,6 +37,7 @@ pub struct Cri {
     pub(super) transfer_path: String,
     /// containerd 1.x passes over a file without `host` tables.
     pub(super) is_old: bool,
+    pub(super) runtime: Runtime,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -92,6 +95,7 @@ impl Cri {
         Ok(Self {
             transfer_path: transfer_path.unwrap_or_default().to_owned(),
             is_old: plugin(SECTIONS[0]).is_none(),
+            runtime: Runtime::of_dump(&dump)?,
             ..found
         })
     }
@@ -103,11 +107,6 @@ impl Cri {
         let directory = process.join("cwd");
         let arguments = fs::read_to_string(process.join("cmdline")).context("reading its command line")?;
         let config = directory.join(config_file(&arguments, &program.read_link().context("finding its program")?));
-        // The dump takes tens of milliseconds, for which the first pull would wait.
-        let content = if config.exists() { input::read_text(&config, input::MAX_CONFIG)? } else { String::new() };
-        if !["registry", "config_path", "imports"].iter().any(|key| content.contains(key)) {
-            return Ok(Self::default());
-        }
         // The socket may be open to other users, whose programs must not run with our rights.
         let is_ours = |user: u32| user == 0 || user == nix::unistd::geteuid().as_raw();
         ensure!(is_ours(real_user(&process)?), "process {pid} is another user's");

@@ -99,6 +99,20 @@ pub(crate) fn on(
     vec![Mount { kind: "overlay", source: "overlay".to_owned(), options }]
 }
 
+/// Adds overlayfs's `mount_options` to the overlays, in place of the snapshotter's own values for the same options.
+pub(super) fn add_options(mounts: &mut [Mount], mut configured: Vec<String>, is_lazy: bool) {
+    /// These rest on the file handles and inode numbers of the lower directory, which change when a lazy image is mounted again.
+    const ONLY_UNPACKED: [&str; 3] = ["index", "nfs_export", "xino"];
+    fn name(option: &str) -> &str {
+        option.split_once('=').map_or(option, |(name, _)| name)
+    }
+    configured.retain(|option| !is_lazy || !ONLY_UNPACKED.contains(&name(option)));
+    for mount in mounts.iter_mut().filter(|mount| mount.kind == "overlay") {
+        mount.options.retain(|own| configured.iter().all(|option| name(option) != name(own)));
+        mount.options.extend_from_slice(&configured);
+    }
+}
+
 fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
     options.push(if writable { "rw" } else { "ro" }.to_owned());
     options.push("rbind".to_owned());
@@ -207,6 +221,20 @@ mod tests {
             of(Subject { kind: Kind::View, ..subject }, &Chain { local: vec![1, 3], image: None }, &layout, overlay);
         assert_eq!(looked_at[0].options[..1], ["userxattr"]);
         assert!(!looked_at[0].options.contains(&"volatile".to_owned()));
+    }
+
+    #[test]
+    fn configured_options_win_unless_lazy_image_needs_its_own() {
+        let words = |text: &str| Vec::from_iter(text.split(',').map(str::to_owned));
+        for (kind, own, is_lazy, expected) in [
+            ("overlay", "index=off,volatile", false, "nosuid,volatile,index=on,nfs_export=on"),
+            ("overlay", "index=off,xino=on", true, "index=off,xino=on,nosuid,volatile"),
+            ("bind", "rw,rbind", false, "rw,rbind"),
+        ] {
+            let mut mounts = [Mount { kind, source: String::new(), options: words(own) }];
+            add_options(&mut mounts, words("nosuid,volatile,index=on,nfs_export=on"), is_lazy);
+            assert_eq!(mounts[0].options, words(expected));
+        }
     }
 
     #[test]
