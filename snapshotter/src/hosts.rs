@@ -50,6 +50,19 @@ struct Saved {
     cri: Cri,
 }
 
+impl Saved {
+    /// Without the file, the settings are found when containerd calls.
+    fn read(file: &Path) -> Self {
+        let saved = input::read(file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        saved.unwrap_or_default()
+    }
+}
+
+/// Returns the settings that the snapshotter with this file follows.
+pub(crate) fn saved_runtime(file: &Path) -> Runtime {
+    Saved::read(file).cri.runtime
+}
+
 /// Keeps the file and the mirror up to date.
 pub(crate) struct Watcher {
     options: Options,
@@ -88,10 +101,7 @@ impl Watcher {
         mirror: PathBuf,
         caller: watch::Receiver<Option<i32>>,
     ) -> Arc<Self> {
-        // Without the file, the settings are found when containerd calls.
-        let saved =
-            input::read(&file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
-        let Saved { hosts, cri } = saved.unwrap_or_default();
+        let Saved { hosts, cri } = Saved::read(&file);
         let runtime = Mutex::new(cri.runtime.clone());
         let state = Mutex::new(State { cri, survey: Survey::saved(hosts), ..State::default() });
         hosts::follow(file.clone());

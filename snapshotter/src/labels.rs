@@ -33,6 +33,8 @@ pub const STARGZ_LAYER: &str = "containerd.io/snapshot/stargz";
 pub(crate) const SKIPPED: &str = "plain";
 /// Digest of the image's manifest.
 pub(crate) const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-digest";
+/// The digests of the layer and of those above it, separated by commas. containerd cuts the list short at 4 KiB.
+pub(crate) const REMAINING_LAYERS: &str = "containerd.io/snapshot/cri.image-layers";
 /// Overrides `complete_after` for the image of a bootstrap layer: seconds, or `never`.
 pub(crate) const COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
 /// Requests the overlay option `volatile`.

@@ -100,6 +100,11 @@ impl Cri {
         })
     }
 
+    /// Returns a runtime handler that has a snapshotter of its own. On such a node only Nydus images are lazy.
+    pub fn foreign_handler(&self) -> Option<&str> {
+        self.runtime.foreign_handler.as_deref()
+    }
+
     /// Blocks.
     pub(super) fn of_process(pid: i32) -> Result<Self> {
         let process = PathBuf::from(format!("/proc/{pid}"));

@@ -137,7 +137,13 @@ impl PlainImages {
     }
 
     /// Returns the files and the position of the layer with these labels, if it is to be skipped. `parent` is the layer below.
-    pub(super) async fn stage(&self, labels: &Labels, parent: Option<&Record>) -> Option<(Arc<Staged>, usize)> {
+    /// A `veto` does not end a pull that is staged already.
+    pub(super) async fn stage(
+        &self,
+        labels: &Labels,
+        parent: Option<&Record>,
+        veto: Option<NotLazy>,
+    ) -> Option<(Arc<Staged>, usize)> {
         // Only eStargz can be lazy without the manifest, and it reports its own failures.
         let image = labels::reference(labels)?;
         let key = pull_key(labels)?;
@@ -153,7 +159,7 @@ impl PlainImages {
         if goes_on && pull.staged.is_none() {
             return None;
         }
-        let reason = match self.stage_layer(&mut pull, labels, &image, parent).await {
+        let reason = match self.stage_layer(&mut pull, labels, &image, parent, veto).await {
             Ok(staged) => return Some(staged),
             Err(reason) => reason,
         };
@@ -175,9 +181,14 @@ impl PlainImages {
         labels: &Labels,
         image: &Reference,
         parent: Option<&Record>,
+        veto: Option<NotLazy>,
     ) -> Result<(Arc<Staged>, usize), NotLazy> {
         if self.options == Options::default() {
-            return Err(NotLazy::Off);
+            // An eStargz layer needs none of the options.
+            return Err(veto.filter(|_| labels::toc_digest(labels).is_some()).unwrap_or(NotLazy::Off));
+        }
+        if let Some(reason) = veto.filter(|_| pull.staged.is_none()) {
+            return Err(reason);
         }
         let pulled = self.pulled(labels).await?;
         let staged = match pull.staged.take().filter(|staged| pulled.position < staged.count) {

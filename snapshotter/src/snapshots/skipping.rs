@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::directories::make_directory;
 use super::estargz::TempBootstrap;
-use super::plain::Staged;
+use super::plain::{NotLazy, Staged};
 use super::plan::Skip;
 use super::{Inner, Result, Snapshots};
 use crate::daemons::bootstrap;
@@ -22,6 +22,24 @@ pub(super) enum Skipped {
 }
 
 impl Snapshots {
+    /// Returns why no ordinary layer with these labels is skipped, whatever index it has.
+    async fn veto(&self, labels: &Labels) -> Option<NotLazy> {
+        if let Some(handler) = self.inner.runtime().foreign_handler {
+            return Some(NotLazy::ForeignHandler(handler));
+        }
+        // containerd fetches all layers above one that is unpacked, so one stored layer is no reason.
+        let remaining = labels.get(labels::REMAINING_LAYERS)?.split(',');
+        let remaining: Vec<String> = remaining.map(labels::hex_of).collect::<Option<_>>()?;
+        let stored = self.blocking(move |inner| {
+            let store = inner.meta.containerd()?.and_then(|location| location.blobs);
+            Ok(store.is_some_and(|store| remaining.iter().all(|blob| store.join(blob).is_file())))
+        });
+        match stored.await {
+            Ok(is_stored) => is_stored.then_some(NotLazy::Stored),
+            Err(error) => Some(NotLazy::Failed(error.full_text())),
+        }
+    }
+
     /// Tries one way to skip a layer; returns its chain ID and its replacement.
     pub(super) async fn skip(&self, skip: Skip, labels: &Labels, parent: Option<&Record>) -> Option<(String, Skipped)> {
         match skip {
@@ -32,6 +50,10 @@ impl Snapshots {
             Skip::Estargz { target, table, below } => {
                 let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
                 let indexer = self.inner.indexer.as_ref()?;
+                // The next way to skip the layer reports the reason.
+                if self.veto(labels).await.is_some() {
+                    return None;
+                }
                 if self.inner.daemons.loses_access(labels, &table.layer).await {
                     tracing::info!(layer = table.layer, "an eStargz layer is unpacked: its password cannot be renewed");
                     return None;
@@ -50,7 +72,7 @@ impl Snapshots {
                 }
             }
             Skip::Plain { target } => {
-                let (staged, position) = self.inner.plain.get()?.stage(labels, parent).await?;
+                let (staged, position) = self.inner.plain.get()?.stage(labels, parent, self.veto(labels).await).await?;
                 Some((target, Skipped::Plain(staged, position)))
             }
         }

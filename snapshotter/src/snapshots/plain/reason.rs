@@ -14,6 +14,7 @@ use super::mirror::Mirror;
 use super::stack::blobs_of;
 use super::{MIN_REMAINING, check_readable, cluster, detect, signed};
 use crate::config::Settings;
+use crate::hosts::saved_runtime;
 use crate::layout::Layout;
 
 /// The reason for which an image is unpacked.
@@ -46,6 +47,12 @@ pub enum NotLazy {
     BadSignature(String),
     #[error("only a pull with its secret can look for a signed index")]
     Unasked,
+    #[error(
+        "the runtime handler {0:?} has a snapshotter of its own, which needs all layers in containerd's content store"
+    )]
+    ForeignHandler(String),
+    #[error("its layers are in containerd's content store already")]
+    Stored,
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -102,6 +109,9 @@ pub async fn forecast(
     digest: &str,
     manifest: &Manifest,
 ) -> Result<&'static str, NotLazy> {
+    if let Some(handler) = saved_runtime(&Layout::new(&settings.config.root).hosts()).foreign_handler {
+        return Err(NotLazy::ForeignHandler(handler));
+    }
     let pulled = Pulled::of_manifest(digest, manifest)?;
     let by_signature = async {
         ensure!(!settings.plain.index_keys.is_empty(), NotLazy::Off);
