@@ -4,14 +4,25 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nydus_containerd::messages::{self, Blobs, Filters, Images, Named, Names, Plugins, named};
+use nydus_containerd::messages::{self, Blobs, Filters, Images, Named, Names, Plugins, WriteBlob, named};
 use nydus_containerd::{Code, Connection, Status, service};
+use tokio::fs::File;
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 pub(crate) mod sockets;
+
+pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for an index, manifest or configuration, in bytes. Registries accept no larger manifests.
 const MAX_DOCUMENT: i64 = 4 << 20;
+/// The bytes in each message that writes a blob.
+const WRITE_SIZE: u64 = 1 << 20;
+/// The values of containerd's `WriteAction`.
+const WRITE: i32 = 1;
+const COMMIT: i32 = 2;
 
 /// An image record.
 #[derive(Debug)]
@@ -76,6 +87,41 @@ impl Containerd {
         let found: Option<Blobs> =
             unless_absent(self.0.call(&service("content.v1.Content/Info"), Some(namespace), named(digest))).await?;
         Ok(found.into_iter().flat_map(|found| found.all).flat_map(|blob| blob.labels).collect())
+    }
+
+    pub(crate) async fn has_blob(&self, namespace: &str, digest: &str) -> Result<bool, Status> {
+        let method = service("content.v1.Content/Info");
+        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(digest))).await?.is_some())
+    }
+
+    /// Adds a file to the content store, which checks its digest.
+    pub(crate) async fn write_blob(&self, namespace: &str, digest: &str, mut file: File) -> Result<(), Status> {
+        let (sender, requests) = mpsc::channel(1);
+        let send = async move {
+            let mut offset = 0;
+            loop {
+                let mut data = Vec::new();
+                let length = (&mut file).take(WRITE_SIZE).read_to_end(&mut data).await?;
+                let (action, expected) = if length == 0 { (COMMIT, digest.to_owned()) } else { (WRITE, String::new()) };
+                let request = WriteBlob { action, name: format!("shoal-{digest}"), expected, offset, data };
+                // If containerd has stopped listening, its response says why.
+                if sender.send(request).await.is_err() || action == COMMIT {
+                    return Ok::<_, Status>(());
+                }
+                offset += length as u64;
+            }
+        };
+        let receive = async {
+            let method = service("content.v1.Content/Write");
+            let mut responses =
+                self.0.exchange::<_, ()>(&method, Some(namespace), ReceiverStream::new(requests)).await?;
+            while responses.message().await?.is_some() {}
+            Ok(())
+        };
+        match tokio::try_join!(send, receive) {
+            Err(status) if status.code() != Code::AlreadyExists => Err(status),
+            _ => Ok(()),
+        }
     }
 
     /// Returns an index, manifest or configuration, truncated to [`MAX_DOCUMENT`]; `None` if it is absent.

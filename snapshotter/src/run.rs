@@ -156,6 +156,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     snapshots.set_watcher(hosts);
     helper.inspect(|program| snapshots.set_helper(program));
     snapshots.wait_for_removals(sync_remove);
+    tokio::spawn(snapshots.clone().keep_backfilling(repositories.changes()));
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));

@@ -6,6 +6,7 @@ pub mod messages;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::{Stream, stream};
 pub use prost::Message;
 use tonic::codec::{ProstCodec, Streaming};
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -86,7 +87,17 @@ impl Connection {
         namespace: Option<&str>,
         request: impl Message + 'static,
     ) -> Result<Streaming<A>, Status> {
-        let mut request = tonic::Request::new(request);
+        self.exchange(path, namespace, stream::iter([request])).await
+    }
+
+    /// As [`Self::open`], with a stream of requests.
+    pub async fn exchange<Q: Message + 'static, A: Message + Default + 'static>(
+        &self,
+        path: &str,
+        namespace: Option<&str>,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status> {
+        let mut request = tonic::Request::new(requests);
         for (key, value) in [("containerd-namespace", namespace), ("containerd-lease", self.lease)] {
             let Some(value) = value else { continue };
             let value = value.parse().map_err(|_| Status::internal(format!("invalid {key} {value:?}")))?;
@@ -95,6 +106,6 @@ impl Connection {
         let path = path.parse().map_err(|_| Status::internal(format!("invalid method {path:?}")))?;
         let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
         client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(client.server_streaming(request, path, ProstCodec::default()).await?.into_inner())
+        Ok(client.streaming(request, path, ProstCodec::default()).await?.into_inner())
     }
 }

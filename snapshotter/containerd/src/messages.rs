@@ -47,6 +47,13 @@ messages! {
         #[prost(message, optional, tag = "2")] mask: Option<Mask>,
     }
     ReadBlob { #[prost(string, tag = "1")] digest: String, #[prost(int64, tag = "3")] size: i64 }
+    WriteBlob {
+        #[prost(int32, tag = "1")] action: i32,
+        #[prost(string, tag = "2")] name: String,
+        #[prost(string, tag = "4")] expected: String,
+        #[prost(uint64, tag = "5")] offset: u64,
+        #[prost(bytes, tag = "6")] data: Vec<u8>,
+    }
     Data { #[prost(bytes, tag = "2")] data: Vec<u8> }
 
     SnapshotKey { #[prost(string, tag = "1")] snapshotter: String, #[prost(string, tag = "2")] key: String }

@@ -3,6 +3,7 @@
 //! The image service does so between containerd's answer and its own: containerd reuses snapshots without a call, and an open Prepare
 //! would hold up other starts. Each blob is kept in the snapshot of its layer, where nothing evicts it.
 
+mod backfill;
 mod unfinished;
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,6 +25,7 @@ use tokio::task::spawn_blocking;
 use super::estargz::TempBootstrap;
 use super::readability::ORIGINAL_LAYER;
 use super::{Inner, Result, Snapshots, plain};
+use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::bootstrap;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
@@ -32,7 +34,6 @@ use crate::repositories::{Description, ScannedImage, chain_id, name_of};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 
-const CRI_NAMESPACE: &str = "k8s.io";
 /// containerd's default for a pull.
 const CONCURRENT_BLOBS: usize = 3;
 const CONCURRENT_READS: usize = 2;

@@ -1,0 +1,105 @@
+//! Puts the skipped layers of CRI's images into containerd's content store, once a runtime handler has a snapshotter of its own.
+//!
+//! No pull would bring them, because containerd fetches no layer whose snapshot exists.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_host::text;
+use nydus_registry::RouteOptions;
+use tokio::sync::watch;
+
+use super::fetch;
+use crate::containerd::{CRI_NAMESPACE, Containerd};
+use crate::labels::{self, Content, Labels};
+use crate::meta::Record;
+use crate::repositories::{Description, ScannedImage, chain_id};
+use crate::snapshots::Snapshots;
+use crate::snapshots::estargz::TempBootstrap;
+
+/// The first and the longest delay after a failure.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+
+impl Snapshots {
+    /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its images.
+    pub(crate) async fn keep_backfilling(self, mut changes: watch::Receiver<Option<Containerd>>) {
+        let mut delay = RETRY_DELAYS.0;
+        loop {
+            let containerd = changes.borrow_and_update().clone();
+            if let Some(containerd) = containerd
+                && let Err(error) = self.backfill(&containerd).await
+            {
+                tracing::warn!(
+                    error = text::report(&*error),
+                    "cannot fetch a skipped layer for a runtime handler with a snapshotter of its own; retrying, or remove the image and pull it again"
+                );
+                tokio::select! {
+                    Ok(()) = changes.changed() => {}
+                    () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),
+                }
+            } else if changes.changed().await.is_ok() {
+                delay = RETRY_DELAYS.0;
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Tries all layers, and returns the first failure.
+    async fn backfill(&self, containerd: &Containerd) -> Result<()> {
+        self.refresh_settings().await;
+        if self.inner.runtime().foreign_handler.is_none() {
+            return Ok(());
+        }
+        let mut records = self.blocking(|inner| inner.meta.list()).await?;
+        records.retain(|(_, record)| labels::content(&record.labels) == Content::Indexed);
+        if records.is_empty() {
+            return Ok(());
+        }
+        let skipped: HashMap<_, _> = records.iter().map(|(key, record)| (chain_id(key, record), record)).collect();
+        let mut outcome = Ok(());
+        let images = self.listed_images().await?;
+        for image in images.iter().filter(|image| image.target.namespace == CRI_NAMESPACE) {
+            for layer in image.layers.iter() {
+                let Some(record) = skipped.get(&*layer.chain_id) else { continue };
+                let filled = self.backfill_layer(containerd, image, layer, record).await;
+                outcome = outcome.and(filled.with_context(|| image.name.clone()));
+            }
+        }
+        outcome
+    }
+
+    async fn backfill_layer(
+        &self,
+        containerd: &Containerd,
+        image: &ScannedImage,
+        layer: &Description,
+        record: &Record,
+    ) -> Result<()> {
+        let Some(blob) = &layer.blob else { return Ok(()) };
+        let digest = format!("sha256:{blob}");
+        // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
+        if containerd.has_blob(CRI_NAMESPACE, &digest).await?
+            || !containerd.labels(CRI_NAMESPACE, &layer.manifest).await?.values().any(|held| *held == digest)
+        {
+            return Ok(());
+        }
+        let daemons = &self.inner.daemons;
+        // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
+        let route = if labels::indexed_blob(&record.labels) == layer.blob {
+            daemons.route(record, RouteOptions::default()).await?
+        } else {
+            // An image's ID in CRI would parse as a repository of Docker Hub.
+            ensure!(!image.name.starts_with("sha256:"), "it has no name that says where its layers are");
+            let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
+            daemons.route_for_pull(&labels, RouteOptions::default()).await?
+        };
+        let scratch = TempBootstrap::new(&self.inner.layout.index())?;
+        let path = scratch.path().join(blob);
+        fetch(&route, &blob.parse()?, &path).await?;
+        containerd.write_blob(CRI_NAMESPACE, &digest, tokio::fs::File::open(&path).await?).await?;
+        tracing::info!(image = image.name, layer = blob, "a skipped layer was fetched for a runtime handler");
+        Ok(())
+    }
+}
