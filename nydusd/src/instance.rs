@@ -176,6 +176,9 @@ impl Instance {
     }
 
     pub(crate) fn with(mut self, extensions: Extensions) -> Self {
+        if extensions.local_first {
+            self.route.prefer_local();
+        }
         self.extensions = extensions;
         self
     }

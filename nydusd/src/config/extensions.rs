@@ -20,6 +20,8 @@ pub struct Extensions {
     pub complete_after: Option<u32>,
     /// Whether the snapshotter gives containers of complete images an EROFS mount.
     pub erofs: bool,
+    /// Whether the snapshotter is asked for local copies of blobs before the first read.
+    pub(crate) local_first: bool,
     /// The limits of the cache directory; `None` if the document names none.
     #[doc(hidden)]
     #[serde(skip)]
@@ -33,6 +35,7 @@ impl Default for Extensions {
             small_inode_numbers: false,
             complete_after: None,
             erofs: false,
+            local_first: false,
             cache_limits: None,
         }
     }
@@ -51,6 +54,7 @@ impl Extensions {
             small_inode_numbers: table["small_inode_numbers"] == true,
             complete_after: table["complete_after"].as_u64().and_then(|seconds| seconds.try_into().ok()),
             erofs: table["erofs"] == true,
+            local_first: table["local_first"] == true,
             // `resolve` has reported an error.
             cache_limits: cache_limits(document).ok().flatten(),
         }

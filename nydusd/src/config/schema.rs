@@ -26,6 +26,7 @@ pub(super) struct V1 {
     pub(super) small_inode_numbers: Option<bool>,
     pub(super) complete_after: Option<u32>,
     pub(super) erofs: Option<bool>,
+    pub(super) local_first: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
     pub(super) warmup: Option<Value>,
     pub(super) id_mapping: Option<Value>,
@@ -154,6 +155,7 @@ pub(super) struct V2Rafs {
     pub(super) small_inode_numbers: Option<bool>,
     pub(super) complete_after: Option<u32>,
     pub(super) erofs: Option<bool>,
+    pub(super) local_first: Option<bool>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -234,6 +236,7 @@ impl From<V1> for V2 {
                 small_inode_numbers: v1.small_inode_numbers,
                 complete_after: v1.complete_after,
                 erofs: v1.erofs,
+                local_first: v1.local_first,
             }),
             overlay: None,
         }

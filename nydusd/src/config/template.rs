@@ -183,8 +183,17 @@ impl Template {
 
     /// Sets `complete_after`; `None` keeps the image lazy.
     pub fn set_complete_after(&mut self, seconds: Option<u32>) {
+        self.set_extension("complete_after", json!(seconds));
+    }
+
+    /// Sets `local_first`.
+    pub fn set_local_first(&mut self) {
+        self.set_extension("local_first", json!(true));
+    }
+
+    fn set_extension(&mut self, key: &str, value: Value) {
         let path: &[&str] = if self.dialect == Dialect::V1 { &[] } else { &["rafs"] };
-        table_mut(&mut self.document, path).insert("complete_after".to_owned(), json!(seconds));
+        table_mut(&mut self.document, path).insert(key.to_owned(), value);
     }
 
     /// Sets `prefetch_all` if `fs_prefetch` exists without it. Upstream's snapshotter sets it to false.

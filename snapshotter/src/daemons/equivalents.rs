@@ -56,6 +56,10 @@ impl Inner {
                         repository: Some(copy.name.clone()),
                     });
                 }
+                // The signature ties the chunks to this layer, so the image may read it in the content store.
+                if chunks.is_some() {
+                    listed.insert(LayerBlob { position, digest: digest.clone(), size, repository: None });
+                }
                 digests[position].extend(chunks);
                 listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use nydus_registry::BackendKind;
 use nydusd::api::client::Client;
 use nydusd::api::types::{DaemonState, MountRequest};
 use tokio::sync::RwLockReadGuard;
@@ -73,13 +74,18 @@ impl Inner {
         let daemon = daemon.name.clone();
         let work = tokio::task::spawn_blocking(move || -> Result<Prepared, ServeError> {
             let found = bootstrap::find(&layout.upper(image))?;
-            let (template, labels) = if no_reference {
+            let (mut template, labels) = if no_reference {
                 sources::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
             } else if let Some(blobs) = &found.blobs {
                 (sources::prefer_downloaded(template, &meta, &layout, &record, blobs)?, labels)
             } else {
                 (template, labels)
             };
+            if template.backend_type().is_some_and(BackendKind::is_remote)
+                && sources::is_any_stored(&meta, &layout, image, found.blobs.as_deref().unwrap_or_default())?
+            {
+                template.set_local_first();
+            }
             let filled = template::fill(
                 template,
                 image,

@@ -1,7 +1,8 @@
 //! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
 //! store. If the template names an object store, that repository is one of them.
 //!
-//! nydusd requests them when a read fails or stalls. They are in no configuration file, so a running container also gains sources that
+//! nydusd requests them when a read fails or stalls, and before the first read if the content store has one of the blobs.
+//! They are in no configuration file, so a running container also gains sources that
 //! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
 //! and only if the repository is used.
 
@@ -205,6 +206,12 @@ impl Inner {
     /// Returns the section of containerd's content store, if that has blobs of the image, or some of these `equivalents`.
     fn local_section(&self, record: &Record, mut equivalents: Vec<Equivalent>) -> Result<Option<Value>> {
         let mut blobs = self.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
+        if labels::content(&record.labels) == Content::Bootstrap {
+            // Chunk tables may be blobs of their own.
+            let outline = self.outlines.of(&self.layout, record.id);
+            let tables = outline.layers.iter().filter(|table| !outline.is_unverified && !blobs.contains(table));
+            blobs.extend(Vec::from_iter(tables.cloned()));
+        }
         let wanted = Vec::from_iter(blobs.iter().chain(equivalents.iter().map(|layer| &layer.blob)).cloned());
         let local = LocalBlobs::link(&self.meta, &self.layout, record.id, &wanted)?;
         let Some(local) = local.filter(|local| !local.blobs.is_empty()) else { return Ok(None) };
@@ -380,6 +387,12 @@ pub(super) fn prefer_downloaded(
         return Ok(template);
     }
     Ok(template::with_local_backend(&template, local.table)?)
+}
+
+/// Whether containerd's content store has one of an image's `blobs`, or its snapshot has kept one from there.
+pub(super) fn is_any_stored(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<bool> {
+    let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(false) };
+    Ok([store, layout.blobs(image)].iter().any(|directory| blobs.iter().any(|blob| directory.join(blob).is_file())))
 }
 
 /// The blobs of an image that are on this node.

@@ -4,6 +4,8 @@
 //! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
 //! the read's deadline, and later reads start with the location that succeeded.
 //!
+//! A route that is told of local copies ([`Route::prefer_local`]) looks them up before its first read, and starts with them.
+//!
 //! Each location is a separate route, with its own mirrors, health and credential.
 
 use std::collections::HashMap;
@@ -106,6 +108,9 @@ pub(super) struct Alternatives {
     /// When the last lookup began; locked while one runs.
     last_lookup: tokio::sync::Mutex<Option<Instant>>,
     known: Mutex<Known>,
+    prefers_local: AtomicBool,
+    /// The blobs that were in a local directory before the first read.
+    local: OnceCell<Vec<BlobId>>,
 }
 
 #[derive(Default)]
@@ -145,7 +150,28 @@ impl PartialEq for Place {
 
 impl Alternatives {
     pub(super) fn new(lookup: Lookup) -> Self {
-        Self { lookup, last_lookup: tokio::sync::Mutex::default(), known: Mutex::default() }
+        Self {
+            lookup,
+            last_lookup: tokio::sync::Mutex::default(),
+            known: Mutex::default(),
+            prefers_local: AtomicBool::new(false),
+            local: OnceCell::new(),
+        }
+    }
+
+    /// Returns whether the reads of `blob` start with a local directory. The first call arranges that.
+    pub(super) async fn start_locally(&self, blob: &BlobId) -> bool {
+        let find = || async {
+            if tokio::time::timeout(STALL_TIMEOUT, self.look_up(blob)).await.is_err() {
+                tracing::warn!("the local blobs of an image were not listed in time; reading them from its backend");
+            }
+            let Known { others, served, .. } = &mut *lock(&self.known);
+            for (other, blobs) in others.iter().filter(|(other, _)| matches!(other.config, Config::LocalFs(_))) {
+                served.extend(blobs.iter().flatten().map(|blob| (blob.clone(), Place::Other(other.clone()))));
+            }
+            served.keys().cloned().collect()
+        };
+        self.prefers_local.load(Ordering::Relaxed) && self.local.get_or_init(find).await.contains(blob)
     }
 
     /// Returns the best location for `blob` that is not in `started`.
@@ -229,6 +255,14 @@ impl Other {
 }
 
 impl Route {
+    /// Has reads start with the local directories among the alternatives. To be called before the first read.
+    #[doc(hidden)]
+    pub fn prefer_local(&self) {
+        if let Some(alternatives) = &self.0.alternatives {
+            alternatives.prefers_local.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the equivalents of `blob` as of the last lookup, which every failed or stalled read makes.
     #[doc(hidden)]
     pub fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
@@ -272,6 +306,7 @@ impl Route {
         let Some(alternatives) = &self.0.alternatives else {
             return self.request_own(blob, request, urgency, deadline).await;
         };
+        alternatives.start_locally(blob).await;
 
         // The caller sees the bytes of the first attempt only: those of two at once would be mixed.
         let flowing = AtomicBool::new(false);
@@ -399,6 +434,25 @@ mod tests {
 
         let error = read(&unlisted).await.unwrap_err().to_string();
         assert!(error.contains(own.path().to_str().unwrap()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn preferred_local_blobs_come_first_until_lost() {
+        let [own, local] = ["own", "alt"].map(|text| {
+            let dir = tempfile::tempdir().unwrap();
+            for name in ["listed", "unlisted"] {
+                std::fs::write(dir.path().join(name), text).unwrap();
+            }
+            dir
+        });
+        let listed = vec![Alternative::new(directory(local.path()), Some(vec!["listed".parse().unwrap()]), None)];
+        let route = route(&directory(own.path()), &Arc::new(Mutex::new(listed)), &Arc::default());
+        route.prefer_local();
+        let read = async |blob: &str| route.read(&blob.parse().unwrap(), 0..3, Urgency::Demand).await.unwrap();
+        assert_eq!(read("listed").await, "alt");
+        assert_eq!(read("unlisted").await, "own");
+        std::fs::write(local.path().join("listed"), "").unwrap();
+        assert_eq!(read("listed").await, "own");
     }
 
     #[tokio::test]

@@ -14,6 +14,13 @@ impl Route {
     pub async fn warm_up(&self, mut blobs: Vec<(BlobId, u64)>) {
         let Backend::Remote(sources) = &self.0.backend else { return };
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else { return };
+        if let Some(alternatives) = &self.0.alternatives {
+            for (blob, size) in std::mem::take(&mut blobs) {
+                if !alternatives.start_locally(&blob).await {
+                    blobs.push((blob, size));
+                }
+            }
+        }
         blobs.sort_by_key(|(_, size)| *size);
         let (request, blobs) = if source.is_mirror() {
             // One byte would make a mirror fetch a piece. The size is free, unless the registry states none and the blob must be read.
