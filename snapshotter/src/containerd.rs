@@ -89,6 +89,11 @@ impl Containerd {
         Ok(found.into_iter().flat_map(|found| found.all).flat_map(|blob| blob.labels).collect())
     }
 
+    pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<bool, Status> {
+        let method = service("containers.v1.Containers/Get");
+        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(id))).await?.is_some())
+    }
+
     pub(crate) async fn has_blob(&self, namespace: &str, digest: &str) -> Result<bool, Status> {
         let method = service("content.v1.Content/Info");
         Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(digest))).await?.is_some())

@@ -254,6 +254,16 @@ impl Repositories {
         Ok(location.and_then(|location| location.blobs))
     }
 
+    /// Whether containerd has a record of the container; `None` if no containerd is found.
+    pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<Option<bool>, SnapshotError> {
+        let Ok(containerd) = self.containerd().await.inspect_err(|error| self.warn_once(error)) else {
+            return Ok(None);
+        };
+        containerd.has_container(namespace, id).await.map(Some).map_err(|status| {
+            SnapshotError::Unavailable(format!("cannot ask containerd about container {id}: {}", status.message()))
+        })
+    }
+
     /// Scans once; concurrent callers share a scan that began after their call.
     async fn scan(&self) -> Outcome<Containerd> {
         let called = Instant::now();

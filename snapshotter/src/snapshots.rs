@@ -19,6 +19,7 @@ pub mod plain;
 pub mod plan;
 mod readability;
 mod skipping;
+mod volumes;
 mod walks;
 
 use std::fs;
@@ -227,7 +228,12 @@ impl Snapshots {
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         self.refresh_settings().await;
-        let (record, layer, chain, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
+        let owned_key = key.clone();
+        let (record, requested, chain, ancestors) = self.blocking(move |inner| inner.existing(&owned_key)).await?;
+        let mut layer = requested.clone();
+        if layer.id_map.is_some() && self.may_fill_volumes(&key).await? {
+            layer.id_map = None;
+        }
         let served = match chain.image {
             None => None,
             Some(image) => {
@@ -237,7 +243,7 @@ impl Snapshots {
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
-            inner.restore_directories(&record, &layer, &chain, served)?;
+            inner.restore_directories(&record, &requested, &chain, served)?;
             inner.mark_lower(record.id, lower.as_ref())?;
             inner.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))

@@ -17,6 +17,8 @@ pub(crate) struct Runtime {
     pub(crate) overlayfs: Overlayfs,
     /// A runtime handler with a snapshotter of its own. containerd unpacks images for it from the content store, and fetches nothing.
     pub(crate) foreign_handler: Option<String>,
+    /// Whether CRI maps the IDs of an image's `VOLUME` into the pod's user namespace, as it does from containerd 2.0 on.
+    pub(crate) maps_volumes: bool,
 }
 
 /// The keys of containerd's own snapshotter.
@@ -32,7 +34,7 @@ impl Runtime {
     pub(super) fn of_dump(dump: &Table) -> Result<Self> {
         let overlayfs = plugin(dump, OVERLAYFS).cloned().map(Value::try_into).transpose();
         let overlayfs = overlayfs.context("reading the settings of overlayfs")?.unwrap_or_default();
-        Ok(Self { overlayfs, foreign_handler: foreign_handler(dump) })
+        Ok(Self { overlayfs, foreign_handler: foreign_handler(dump), maps_volumes: plugin(dump, RUNTIME).is_some() })
     }
 }
 
