@@ -546,9 +546,9 @@ fn warn_missing_labels() {
     WARNED.call_once(|| {
         tracing::warn!(
             "image pulled without the labels for lazy loading, or loaded from an archive: eStargz layers are unpacked, \
-             and a Nydus image depends on containerd's content store and image records. For pulls, set \
-             disable_snapshot_annotations = false for CRI and enable_remote_snapshot_annotations = \"true\" in the \
-             exports of the proxy plugin, as in the sample containerd.toml (`ctr` 1.x never passes labels; nerdctl does)"
+             and a Nydus image depends on containerd's content store and image records. For pulls, run `shoal-node install`: \
+             the transfer service needs enable_remote_snapshot_annotations = \"true\" in the exports of the proxy plugin, \
+             and CRI's local pull needs disable_snapshot_annotations = false (`ctr` 1.x never passes labels; nerdctl does)"
         );
     });
 }

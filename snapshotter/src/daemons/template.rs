@@ -29,7 +29,7 @@ pub enum ConfigureError {
     #[error(
         "cannot determine the image's registry (label {label} is missing), and containerd's content store lacks \
          its blobs: remove the image, then load an archive with all its blobs, pull it with nerdctl, or pull it \
-         through CRI with disable_snapshot_annotations = false in containerd's configuration",
+         through CRI after `shoal-node install` has configured containerd",
         label = labels::IMAGE_REF
     )]
     NoReference,
@@ -318,7 +318,7 @@ mod tests {
         let template = Template::parse(GUIDE).expect("a template");
         let error = fill(template, 7, &Labels::new(), Path::new("/cache"), false, &Keychain::default(), None)
             .expect_err("no registry is known");
-        assert!(error.to_string().contains("disable_snapshot_annotations"), "{error}");
+        assert!(error.to_string().contains("shoal-node install"), "{error}");
         let local = r#"{"device":{"backend":{"type":"localfs","config":{"dir":"/blobs"}},"cache":{"type":"blobcache","config":{}}},"mode":"direct"}"#;
         assert_eq!(filled(local, &Labels::new(), None)["device"]["backend"]["config"], json!({"dir": "/blobs"}));
     }
