@@ -3,6 +3,7 @@
 mod detect;
 mod equivalents;
 mod index;
+mod parity;
 mod sharing;
 mod signed;
 

@@ -63,6 +63,22 @@ mod message {
         pub(super) network: i32,
         #[prost(int32, tag = "2")]
         pub(super) pid: i32,
+        #[prost(message, optional, tag = "5")]
+        pub(super) users: Option<UserNamespace>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct UserNamespace {
+        #[prost(message, repeated, tag = "2")]
+        pub(super) uids: Vec<IdMapping>,
+        #[prost(message, repeated, tag = "3")]
+        pub(super) gids: Vec<IdMapping>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct IdMapping {
+        #[prost(uint32, tag = "1")]
+        pub(super) host_id: u32,
+        #[prost(uint32, tag = "3")]
+        pub(super) length: u32,
     }
     #[derive(Clone, PartialEq, Message)]
     pub(super) struct ContainerSecurity {
@@ -97,6 +113,8 @@ mod message {
     pub(super) struct RunSandbox {
         #[prost(message, optional, tag = "1")]
         pub(super) config: Option<SandboxConfig>,
+        #[prost(string, tag = "2")]
+        pub(super) handler: String,
     }
     #[derive(Clone, PartialEq, Message)]
     pub(super) struct Exec {
@@ -167,6 +185,8 @@ mod message {
 
 /// `ContainerState::CONTAINER_EXITED`.
 const EXITED: i32 = 2;
+/// `NamespaceMode::POD`: the pod has a network of its own.
+const POD: i32 = 0;
 /// `NamespaceMode::NODE`: the pod uses the host's network.
 const NODE: i32 = 2;
 /// `NamespaceMode::CONTAINER`: the container has a private PID namespace.
@@ -177,6 +197,8 @@ const CONTAINER: i32 = 1;
 pub struct Cri {
     channel: Channel,
     logs: PathBuf,
+    handler: String,
+    users: Option<message::UserNamespace>,
 }
 
 /// A container and its pod.
@@ -212,7 +234,20 @@ impl Cri {
             .await
             .context("connecting to containerd")?;
         std::fs::create_dir_all(logs)?;
-        Ok(Self { channel, logs: logs.to_owned() })
+        Ok(Self { channel, logs: logs.to_owned(), handler: String::new(), users: None })
+    }
+
+    /// Runs pods under this runtime handler, as a RuntimeClass does.
+    #[must_use]
+    pub fn with_handler(self, handler: &str) -> Self {
+        Self { handler: handler.to_owned(), ..self }
+    }
+
+    /// Runs pods as `hostUsers: false` does. They need a CNI plugin.
+    #[must_use]
+    pub fn with_user_namespace(self) -> Self {
+        let ids = vec![message::IdMapping { host_id: 200_000, length: 65_536 }];
+        Self { users: Some(message::UserNamespace { uids: ids.clone(), gids: ids }), ..self }
     }
 
     async fn call<Q, A>(&self, service: &str, verb: &str, request: Q) -> Result<A>
@@ -263,7 +298,11 @@ impl Cri {
     /// Creates a container for `command`, in a new pod.
     pub async fn create(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
         // Like kubelet's default: containers of a pod do not share a PID namespace, and do not exit with the pause process.
-        let namespaces = message::NamespaceOptions { network: NODE, pid: CONTAINER };
+        let namespaces = message::NamespaceOptions {
+            network: if self.users.is_some() { POD } else { NODE },
+            pid: CONTAINER,
+            users: self.users.clone(),
+        };
         let pod = message::SandboxConfig {
             metadata: Some(message::Metadata { name: name.into(), uid: name.into(), namespace: "shoal".into() }),
             log_directory: self.logs.display().to_string(),
@@ -271,8 +310,13 @@ impl Cri {
                 security: Some(message::SandboxSecurity { namespaces: Some(namespaces.clone()) }),
             }),
         };
-        let sandbox: message::Id =
-            self.call("RuntimeService", "RunPodSandbox", message::RunSandbox { config: Some(pod.clone()) }).await?;
+        let sandbox: message::Id = self
+            .call(
+                "RuntimeService",
+                "RunPodSandbox",
+                message::RunSandbox { config: Some(pod.clone()), handler: self.handler.clone() },
+            )
+            .await?;
         let log = format!("{name}.log");
         let config = message::ContainerConfig {
             metadata: Some(message::ContainerMetadata { name: name.into() }),
