@@ -201,7 +201,7 @@ fn toml(dir: &Path, socket: &Path, options: &Options) -> String {
     let (dir, socket) = (dir.display(), socket.display());
     let (cri, pause) = (options.cri_snapshotter, &options.pause);
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    // Version 2 is read by containerd 1.6 to 2.x. `opt` is moved so that nothing outside `dir` is touched.
+    // Version 2 is read by containerd 1.6 to 2.x. `opt` is moved and NRI is off, so that nothing outside `dir` is touched.
     let mut text = format!(
         r#"version = 2
 root = "{dir}/root"
@@ -212,6 +212,8 @@ state = "{dir}/state"
   address = "{socket}.ttrpc"
 [plugins."io.containerd.internal.v1.opt"]
   path = "{dir}/opt"
+[plugins."io.containerd.nri.v1.nri"]
+  disable = true
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "{pause}"
   disable_apparmor = true
