@@ -2,6 +2,7 @@
 
 mod artifacts;
 mod first_hour;
+mod installer;
 mod lifecycle;
 mod manual;
 mod page;
@@ -9,4 +10,5 @@ mod pulls;
 mod reboot;
 mod retirement;
 mod samples;
+mod settings;
 mod testbed;

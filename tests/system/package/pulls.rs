@@ -1,14 +1,12 @@
 //! `shoal-node mirror` and the chart's installer with a real containerd, on a node that has only the mirror.
 
-use std::process::Command;
-
 use anyhow::{Result, ensure};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::machine::Machine;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::bin;
 
 use super::lifecycle::ensure_fails;
-use super::testbed::{APP, Testbed};
+use super::testbed::{APP, Testbed, replace_containerd};
 
 const FILES: &str = "find /etc/containerd | sort; find /etc/containerd -type f | sort | xargs sha256sum";
 const STARTS: &str = "systemctl show --value -p InvocationID containerd";
@@ -42,9 +40,7 @@ systemd-run --unit installer --setenv=PATH=/opt/shoal/bin shoal-node pod install
 async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
     let node = &testbed.nodes[0];
-    if let Some(directory) = custom_binaries().last().and_then(|containerd| containerd.parent()) {
-        run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;
-    }
+    replace_containerd(node, custom_binaries().last())?;
     for name in ["shoal-node", "nydus-p2p"] {
         std::fs::copy(bin(name)?, node.path("/usr/local/bin").join(name))?;
     }

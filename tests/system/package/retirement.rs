@@ -1,15 +1,12 @@
 //! `shoal-node install` and `retire` under systemd, with failures and kills.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
-use nydus_tests::process::run;
 
 use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::{TRACES, ensure_fails, ensure_stopped};
-use super::testbed::{APP, App, Testbed, convert};
+use super::testbed::{APP, App, Testbed, convert, replace_containerd};
 
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/kubelet.yaml";
 const STARTS: &str = "systemctl show --value -p InvocationID containerd kubelet nydus-snapshotter";
@@ -39,9 +36,7 @@ async fn node_returns_to_its_first_state() -> Result<()> {
 
 async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     let (node, plain) = (&testbed.nodes[0], format!("{APP}:1"));
-    if let Some(directory) = custom_binaries().last().and_then(|containerd| containerd.parent()) {
-        run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;
-    }
+    replace_containerd(node, custom_binaries().last())?;
     node.sh(PREPARE)?;
     node.cri().await?.pull(&plain).await?;
     let old = node.cri().await?.start("old", &plain, &["/bin/sleep", "86400"]).await?;

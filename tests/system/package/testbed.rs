@@ -1,5 +1,6 @@
 //! Machines on a private network with the names that the manual uses: 10.0.0.1 and up, and `registry.example.com` on the first.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -27,13 +28,24 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Returns `None` if this machine cannot run the test.
     pub(super) async fn boot(count: usize) -> Result<Option<Self>> {
+        Self::boot_with(count, async |_| Ok(())).await
+    }
+
+    /// `push` adds images to the registry.
+    pub(super) async fn boot_with(
+        count: usize,
+        push: impl AsyncFnOnce(&Registry) -> Result<()>,
+    ) -> Result<Option<Self>> {
         if !met(CONTAINERD) || !met(&["systemctl", "nsenter", "pgrep", "ip", "apt-get", "strip"].map(Need::Program)) {
             return Ok(None);
         }
         let scratch = Scratch::new("package")?;
         let (certificates, storage) = (scratch.dir("ca")?, scratch.dir("1/registry")?);
         Authority::generate(&certificates)?;
-        push_images(&Registry::start(&storage)?, &scratch).await?;
+        let registry = Registry::start(&storage)?;
+        push_images(&registry, &scratch).await?;
+        push(&registry).await?;
+        drop(registry);
 
         let mut nodes: Vec<Machine> = Vec::new();
         for number in 1..=count {
@@ -79,6 +91,25 @@ async fn push_images(registry: &Registry, scratch: &Scratch) -> Result<()> {
 
 fn cold_data(tag: u8) -> Vec<u8> {
     smoke::random().into_iter().map(|byte| byte ^ tag).collect()
+}
+
+/// Gives a node this containerd, with the programs beside it, from its next start on.
+pub(super) fn replace_containerd(node: &Machine, containerd: Option<&PathBuf>) -> Result<()> {
+    if let Some(directory) = containerd.and_then(|containerd| containerd.parent()) {
+        run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;
+    }
+    Ok(())
+}
+
+/// Makes the node count containerd's starts for [`take_starts`], and allow any number of them.
+pub(super) const COUNT_STARTS: &str = r#"
+mkdir -p /etc/systemd/system/containerd.service.d
+printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nExecStartPre=/bin/sh -c "echo >>/srv/starts"\n' >/etc/systemd/system/containerd.service.d/count.conf
+systemctl daemon-reload; : >starts"#;
+
+/// Returns the number of containerd's starts since the last call.
+pub(super) fn take_starts(node: &Machine) -> Result<usize> {
+    Ok(node.sh("cat starts; : >starts")?.len())
 }
 
 /// Converts `APP:tag` to `APP:tag-nydus`, and returns the output.

@@ -1,0 +1,103 @@
+//! What `shoal-node install` refuses, and when it restarts containerd.
+
+use anyhow::{Context, Result, ensure};
+use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
+
+use super::artifacts::{Format, Release, deliver};
+use super::lifecycle::ensure_fails;
+use super::testbed::{APP, COUNT_STARTS, Testbed, replace_containerd, take_starts};
+
+const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/nydus/config.toml; ls /var/lib";
+
+const OTHER_PLUGIN: &str = r#"printf '[proxy_plugins.nydus]\ntype = "snapshot"\naddress = "/run/other.sock"\n'"#;
+const OTHER_SNAPSHOTTER: &str = r#"printf '[plugins.%s]\nsnapshotter = "native"\ndiscard_unpacked_layers = true\n' \
+  '"io.containerd.grpc.v1.cri".containerd' '"io.containerd.cri.v1.images"'"#;
+const OTHER_ENDPOINT: &str = r#"
+printf 'kind: KubeletConfiguration\nimageServiceEndpoint: unix:///run/other.sock\n' >/etc/kubelet.yaml
+cp /bin/bash kubelet
+systemd-run --unit kubelet --service-type exec /srv/kubelet -c 'sleep 1d; :' kubelet --config /etc/kubelet.yaml"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds a package and boots a machine: make test-all"]
+async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let node = &testbed.nodes[0];
+    replace_containerd(node, custom_binaries().last())?;
+    deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
+    node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
+    node.sh(COUNT_STARTS)?;
+    refuses_other_products(node).await?;
+    waits_and_restarts_once(node).await?;
+    retries_after_fallback(node).with_context(|| node.sh("journalctl -u shoal-fallback").unwrap_or_default())?;
+    let said = node.sh(": >starts; shoal-node retire --wait; cmp first.toml /etc/containerd/config.toml")?;
+    ensure!(take_starts(node)? == 1, "{said}");
+    Ok(())
+}
+
+/// Restarts containerd with its first file and the output of `more`.
+fn configure(node: &Machine, more: &str) -> Result<()> {
+    node.sh(&format!(
+        "{{ cat first.toml; {more}; }} >/etc/containerd/config.toml; systemctl restart containerd; : >starts"
+    ))
+    .map(drop)
+}
+
+fn ensure_refused(node: &Machine, flags: &str, message: &str) -> Result<()> {
+    let files = node.sh(FILES)?;
+    ensure_fails(node, &format!("shoal-node install {flags}"), message)?;
+    ensure!(take_starts(node)? == 0 && node.sh(FILES)? == files, "{message}");
+    Ok(())
+}
+
+async fn refuses_other_products(node: &Machine) -> Result<()> {
+    node.sh(OTHER_ENDPOINT)?;
+    ensure_refused(node, "--kubelet", "snapshotter.kubeletEndpoint=false")?;
+    node.sh("systemctl stop kubelet")?;
+
+    configure(node, OTHER_PLUGIN)?;
+    ensure_refused(node, "", "another product's, at /run/other.sock")?;
+    ensure_fails(node, "shoal-node retire", "would lose its snapshots")?;
+
+    configure(node, OTHER_SNAPSHOTTER)?;
+    let image = format!("{APP}:2");
+    let sweep = "ctr -n k8s.io leases create --id sweep; ctr -n k8s.io leases rm --sync sweep";
+    node.cri().await?.pull(&image).await?;
+    node.sh(sweep)?;
+    ensure_refused(node, "", "snapshotter.enabled=false")?;
+    ensure_refused(node, "--take-over", "ctr -n k8s.io content fetch IMAGE")?;
+    node.sh(&format!("ctr -n k8s.io content fetch {image}; {sweep}; shoal-node install --take-over"))?;
+    ensure!(node.cri().await?.run("taken", &image, &["/bin/true"]).await?.code == 0);
+    node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml; shoal-*/install.sh").map(drop)
+}
+
+async fn waits_and_restarts_once(node: &Machine) -> Result<()> {
+    configure(node, ":")?;
+    let image = format!("{APP}:1");
+    let cri = node.cri().await?;
+    cri.pull(&image).await?;
+    let starting = cri.create("starting", &image, &["/bin/sleep", "86400"]).await?;
+    node.sh("shoal-node mirror --all --no-containerd; systemd-run --unit install shoal-node install")?;
+    node.until("journalctl -u install | grep 'for containers that are starting'")?;
+    ensure!(take_starts(node)? == 0, "the restart has not waited");
+    cri.launch(&starting).await?;
+    node.until("journalctl -u install | grep 'containerd is configured'")?;
+    let said = node.sh("shoal-node mirror --all")?;
+    ensure!(take_starts(node)? == 1, "{said}");
+    let cri = node.cri().await?;
+    ensure!(cri.exec(&starting, &["/bin/true"], WAIT_TIMEOUT).await?.code == 0);
+    cri.remove(starting).await
+}
+
+fn retries_after_fallback(node: &Machine) -> Result<()> {
+    node.sh("cp /etc/nydus/config.toml good.toml; echo broken >>/etc/nydus/config.toml
+        systemctl stop nydus-snapshotter.{socket,service}; systemctl restart containerd")?;
+    // The snapshotter answers again, but the installation cannot read its file yet.
+    node.sh(
+        "flock /run sh -ec 'cp good.toml /etc/nydus/config.toml; systemctl reset-failed; systemctl restart nydus-snapshotter
+        echo broken >>/etc/nydus/config.toml'",
+    )?;
+    node.until("journalctl -u shoal-fallback | grep 'trying again in 20s'")?;
+    node.sh("cp good.toml /etc/nydus/config.toml")?;
+    node.until("journalctl -u shoal-fallback | grep 'containerd is configured'").map(drop)
+}
