@@ -37,6 +37,8 @@ pub struct Cri {
     pub(super) transfer_path: String,
     /// containerd 1.x passes over a file without `host` tables.
     pub(super) is_old: bool,
+    /// CRI pulls through the transfer service, which reads no file if `config_path` is empty or a list.
+    pub(super) ignores_files: bool,
     pub(super) runtime: Runtime,
 }
 
@@ -86,8 +88,9 @@ impl Account {
 
 impl Cri {
     /// Reads the output of `containerd config dump`.
-    pub fn of_dump(dump: &str) -> Result<Self> {
-        let dump: toml::Table = text::from_toml(dump)?;
+    pub fn of_dump(source: &str) -> Result<Self> {
+        let dump: toml::Table = text::from_toml(source)?;
+        let uses_transfer = super::local_pull_causes(source.parse::<toml_edit::DocumentMut>()?.as_item()).is_empty();
         let plugin = |name: &str| dump.get("plugins")?.get(name);
         let section = SECTIONS.into_iter().find_map(|name| plugin(name)?.get("registry")).cloned();
         let found: Self = section.map(Value::try_into).transpose()?.unwrap_or_default();
@@ -95,6 +98,7 @@ impl Cri {
         Ok(Self {
             transfer_path: transfer_path.unwrap_or_default().to_owned(),
             is_old: plugin(SECTIONS[0]).is_none(),
+            ignores_files: uses_transfer && (found.config_path.is_empty() || found.config_path.contains(':')),
             runtime: Runtime::of_dump(&dump)?,
             ..found
         })

@@ -48,15 +48,13 @@ impl Survey {
         let mut survey = Self { earlier: earlier.clone(), ..Self::default() };
         survey.read_directories(first, |_| Obeyed::Yes);
         let front = Hosts { registries: std::mem::take(&mut survey.hosts.registries), ..Hosts::default() };
-        survey.read_directories(
-            &cri.config_path,
-            |is_hostless| {
-                if cri.is_old && is_hostless { Obeyed::No } else { Obeyed::Yes }
-            },
-        );
+        survey.read_directories(&cri.config_path, |is_hostless| {
+            if cri.ignores_files || (cri.is_old && is_hostless) { Obeyed::No } else { Obeyed::Yes }
+        });
         survey.read_older_settings(cri);
         // Newer releases read these by default.
-        let others = if cri.config_path.is_empty() && !cri.is_old { Obeyed::Perhaps } else { Obeyed::No };
+        let has_default = cri.config_path.is_empty() && !cri.is_old && !cri.ignores_files;
+        let others = if has_default { Obeyed::Perhaps } else { Obeyed::No };
         survey.read_directories(&cri.transfer_path, |_| others);
         survey.read_directories(USUAL_DIRECTORIES, |_| others);
         survey.put_in_front(&front);

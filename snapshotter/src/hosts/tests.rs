@@ -45,6 +45,21 @@ fn first_folder_wins_and_changes_are_noticed() {
 }
 
 #[test]
+fn list_that_the_transfer_service_ignores_keeps_the_registry() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "r.test", "server = 'site'");
+    for (is_local, expected) in [(true, &["https://site/v2"][..]), (false, &["https://site/v2", "itself"])] {
+        let dump = format!(
+            "[plugins.'io.containerd.cri.v1.images']\nuse_local_image_pull = {is_local}\nregistry.config_path = '{}:/absent'",
+            dir.path().display()
+        );
+        let survey = take("", &Cri::of_dump(&dump).unwrap());
+        assert_eq!(roots(&survey, "r.test"), expected);
+        assert_eq!(survey.hosts.of("r.test")[0].is_ignored_by_cri, !is_local);
+    }
+}
+
+#[test]
 fn invalid_file_is_named_and_not_quoted() {
     for content in
         ["x = secret", "[host.a]\ncapabilities = ['pul']", "ca = 1", "host = 'secret'", "server = 'ftp://u:secret@h'"]
