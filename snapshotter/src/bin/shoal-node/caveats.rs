@@ -3,22 +3,25 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use anyhow::Result;
 use nydus_snapshotter::config::Config;
+use nydus_snapshotter::hosts::Cri;
 use toml_edit::Item;
 
 use crate::containerd::Containerd;
-use crate::settings::{Dump, NYDUS};
+use crate::settings::Dump;
 
 const PARALLEL_UNPACKS: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "max_concurrent_unpacks"];
 const SLOW_CHOWN: &[&str] = &["plugins", "io.containerd.snapshotter.v1.overlayfs", "slow_chown"];
-/// The tables in which a runtime handler can name its snapshotter.
-const HANDLERS: [&[&str]; 3] = [
-    &["plugins", "io.containerd.grpc.v1.cri", "containerd", "runtimes"],
-    &["plugins", "io.containerd.cri.v1.runtime", "containerd", "runtimes"],
-    &["plugins", "io.containerd.cri.v1.images", "runtime_platforms"],
-];
+const CRI: [&str; 2] = ["io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri"];
 
-pub(crate) fn list(containerd: &Containerd, dump: &Dump, snapshotter: &Config) -> Vec<String> {
+/// `dump` has the present settings, and `installed` those with Shoal's.
+pub(crate) fn list(
+    containerd: &Containerd,
+    dump: &Dump,
+    installed: &Dump,
+    snapshotter: &Config,
+) -> Result<Vec<String>> {
     let mut caveats = Vec::new();
     if dump.cri_switch("discard_unpacked_layers") == Some(true) {
         caveats.push("discard_unpacked_layers does not apply: new images keep their compressed layers, so that they can return to overlayfs".to_owned());
@@ -31,17 +34,18 @@ pub(crate) fn list(containerd: &Containerd, dump: &Dump, snapshotter: &Config) -
             "slow_chown does not apply: files are always copied where the kernel cannot map their owners".to_owned(),
         );
     }
-    for (handler, settings) in
-        HANDLERS.iter().filter_map(|path| dump.0.get(path)?.as_table_like()).flat_map(|table| table.iter())
-    {
-        if let Some(other) =
-            settings.get("snapshotter").and_then(Item::as_str).filter(|name| ![NYDUS, ""].contains(name))
-        {
-            caveats.push(format!(
-                "the runtime handler {handler} has the snapshotter {other}, so unconverted images are downloaded whole, and its \
-                 pods cannot run Nydus images"
-            ));
-        }
+    let headers =
+        CRI.iter().find_map(|plugin| dump.0.get(&["plugins", plugin, "registry", "headers"])?.as_table_like());
+    if headers.is_some_and(|headers| !headers.is_empty()) {
+        caveats.push(
+            "lazy reads do not send registry.headers: if a registry demands one, put it into its hosts.toml".to_owned(),
+        );
+    }
+    if let Some(handler) = Cri::of_dump(&installed.0.text())?.foreign_handler() {
+        caveats.push(format!(
+            "the runtime handler {handler} has a snapshotter of its own, so unconverted images are downloaded whole, and its pods \
+             cannot run Nydus images"
+        ));
     }
     if let Some(root) = containerd.custom_root(dump).filter(|root| device(root.as_ref()) != device(&snapshotter.root)) {
         caveats.push(format!(
@@ -49,7 +53,7 @@ pub(crate) fn list(containerd: &Containerd, dump: &Dump, snapshotter: &Config) -
             snapshotter.root.display()
         ));
     }
-    caveats
+    Ok(caveats)
 }
 
 /// Returns the file system on which a directory is, or would be made.

@@ -62,7 +62,8 @@ pub(crate) async fn repeat(node: &Node, kubelet: bool) -> Result<()> {
 async fn configure(node: &Node, options: &Options) -> Result<()> {
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     let plan = Plan::new(node, options, &journal).await.context(REFUSED)?;
-    for caveat in caveats::list(&plan.containerd, &plan.dump, &plan.snapshotter) {
+    let installed = plan.containerd.after(&plan.edits.changes).dump()?;
+    for caveat in caveats::list(&plan.containerd, &plan.dump, &installed, &plan.snapshotter)? {
         say!("note: {caveat}");
     }
     if options.dry_run {

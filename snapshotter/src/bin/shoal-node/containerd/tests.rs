@@ -98,11 +98,7 @@ impl Fixture {
 
     fn install(&mut self) -> Dump {
         for stage in [Stage::Registered, Stage::Selected] {
-            let edits = self.plan(stage);
-            let rehearsed = self.containerd.after(&edits.changes).dump().expect("accepted");
-            edits.write(&mut self.journal).expect("written");
-            let plugins = |dump: Dump| toml::from_str::<toml::Table>(&dump.0.text()).expect("valid").remove("plugins");
-            assert_eq!(plugins(rehearsed), plugins(self.dump()));
+            self.plan(stage).write(&mut self.journal).expect("written");
         }
         self.journal.settle(Reader::Containerd).expect("saved");
         let (dump, version) = (self.containerd.dump().expect("accepted"), self.containerd.version);
@@ -200,7 +196,11 @@ fn imports_do_not_override_settings() {
         let files =
             [("config.toml", &*main), ("conf.d/a.toml", &[DISCARDING, newer].concat()), ("conf.d/b.toml", EMPTY)];
         files.iter().for_each(|(name, text)| node.write(name, text));
-        assert!(node.install().0.text().contains("/usr/lib/cni"));
+        let rehearsed = node.containerd.after(&node.plan(Stage::Selected).changes).dump().expect("accepted");
+        let installed = node.install();
+        assert!(installed.0.text().contains("/usr/lib/cni"));
+        let plugins = |dump: Dump| toml::from_str::<toml::Table>(&dump.0.text()).expect("valid").remove("plugins");
+        assert_eq!(plugins(rehearsed), plugins(installed));
         node.retire();
         files.iter().for_each(|(name, text)| assert_eq!(node.read(name), *text));
     }

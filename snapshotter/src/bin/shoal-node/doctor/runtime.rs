@@ -43,11 +43,8 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     if !missing.is_empty() {
         found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
     }
-    let checked = verifiers(found, &containerd, &dump, &journal);
+    let checked = other_settings(found, &containerd, &dump, &journal, config);
     found.check(checked, "correct that, and run this command again");
-    for caveat in caveats::list(&containerd, &dump, config) {
-        found.note(caveat);
-    }
     let running = containerd.running_stage(&config.root).await.context("it does not answer");
     let unit = containerd.service.own_unit("containerd").unwrap_or("containerd").trim_end_matches(".service");
     let running = found.check(running, format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"))?;
@@ -66,8 +63,16 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     Some(())
 }
 
-/// An idle verifier is a problem if Shoal's settings are the only cause.
-fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<()> {
+fn other_settings(
+    found: &mut Findings,
+    containerd: &Containerd,
+    dump: &Dump,
+    journal: &Journal,
+    config: &Config,
+) -> Result<()> {
+    for caveat in caveats::list(containerd, dump, dump, config)? {
+        found.note(caveat);
+    }
     match pull_mode::idle_verifiers(containerd, dump, journal)? {
         Some(Idle { what, fix: Some(fix) }) => found.problem(what, fix),
         Some(Idle { what, fix: None }) => found.note(what),
