@@ -124,12 +124,20 @@ async fn format(
     }
     let has_toc = |layer: &Descriptor| layer.annotations.contains_key(TOC_DIGEST);
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
+    let saved = found.check(NotLazy::saved(&Layout::new(&config.root), digest), "check the snapshotter's root")?;
     if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
-        return Some(if manifest.layers.iter().all(has_toc) { "eStargz" } else { "its lower layers, eStargz" });
+        let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
+            || matches!(
+                plain::forecast(settings, None, image, digest, manifest).await,
+                Err(NotLazy::ForeignHandler(_))
+            );
+        if !is_vetoed {
+            return Some(if manifest.layers.iter().all(has_toc) { "eStargz" } else { "its lower layers, eStargz" });
+        }
     }
     let (_, detects) = settings.lazy_plain_images();
-    let saved = found.check(NotLazy::saved(&Layout::new(&config.root), digest), "check the snapshotter's root")?;
     let (verdict, reason) = match saved {
+        Some(NotLazy::Stored) => ("was unpacked", NotLazy::Stored),
         Some(reason) => ("was downloaded whole when this node pulled it", reason),
         None if *hides_nydus && detects => return Some("by the Nydus image in its image index"),
         None => match plain::forecast(settings, route, image, digest, manifest).await {
@@ -155,7 +163,12 @@ async fn format(
     let or_index = format!("set experimental.enable_cluster_index on all nodes, or {or_sign}");
     let text = reason.to_string();
     let (why, fix) = match reason {
-        NotLazy::OwnImage | NotLazy::Unasked | NotLazy::Small | NotLazy::LargeIndexes | NotLazy::NoIndex(_) => {
+        NotLazy::OwnImage
+        | NotLazy::Stored
+        | NotLazy::Unasked
+        | NotLazy::Small
+        | NotLazy::LargeIndexes
+        | NotLazy::NoIndex(_) => {
             found.notes.insert(0, format!("{image} {verdict}: {reason}"));
             if matches!(reason, NotLazy::NoIndex(_)) {
                 found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
@@ -174,6 +187,7 @@ async fn format(
         }
         NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
         NotLazy::Off => (&*text, &*or_index),
+        NotLazy::ForeignHandler(_) => (&*text, &*convert),
         NotLazy::NotGzip(_) => (&*text, &*or_sign),
         NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
         _ => (&*text, "correct that; an image that the node has is lazy only after you remove it and pull it again"),
