@@ -32,6 +32,8 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     retries_after_fallback(node).with_context(|| node.sh("journalctl -u shoal-fallback").unwrap_or_default())?;
     let said = node.sh(": >starts; shoal-node retire --wait; cmp first.toml /etc/containerd/config.toml")?;
     ensure!(take_starts(node)? == 1, "{said}");
+    let said = node.sh("shoal-*/install.sh; shoal-node install")?;
+    ensure!(take_starts(node)? == 1, "{said}");
     Ok(())
 }
 

@@ -209,20 +209,21 @@ impl<'a> Plan<'a> {
             Some(_) => service::retry(STARTUP, |_| true, stage).await.ok(),
             None => None,
         };
-        let registers_first = match running {
-            Some(Stage::Absent) => adopt::must_come_first(&client, &self.dump, &snapshotter.root).await?,
-            Some(Stage::Registered | Stage::Selected) => {
-                !self.dump.missing(&snapshotter.address, Stage::Registered).is_empty()
-            }
-            None => true,
+        // A retired containerd knows the plugin until its next start, but perhaps with another socket.
+        let reaches_snapshotter = match running {
+            Some(Stage::Selected) => self.dump.other_plugin(&[&snapshotter.address]).is_none(),
+            Some(Stage::Registered) => self.dump.missing(&snapshotter.address, Stage::Registered).is_empty(),
+            Some(Stage::Absent) | None => false,
         };
+        let registers_first = !reaches_snapshotter
+            && (running.is_none() || adopt::must_come_first(&client, &self.dump, &snapshotter.root).await?);
         let mut rest = None;
         if registers_first {
             let edits = Edits::install(containerd, change.journal, snapshotter, Stage::Registered)?;
             change.apply(&edits, true, reaches(snapshotter, Stage::Registered)).await?;
             rest = Some(Edits::install(containerd, change.journal, snapshotter, Stage::Selected)?);
         }
-        if stage().await? > Stage::Absent {
+        if reaches_snapshotter || registers_first {
             adopt::collect_unknown(&client, &snapshotter.root).await?;
             adopt::all(&client).await?;
         }
