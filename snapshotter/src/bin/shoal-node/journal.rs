@@ -175,6 +175,11 @@ impl Journal {
         replace(&self.path, Some(&serde_json::to_string_pretty(self)?), 0o600)
     }
 
+    /// Whether pulls through the mirror are wanted, or containerd's files still have the settings for them.
+    pub(crate) fn has_sharing(&self) -> bool {
+        self.kept.pulls.is_some() || !self.pulls.config.is_empty()
+    }
+
     pub(crate) fn history(&self, reader: Reader, path: &Path) -> Option<&History> {
         self.files.get(&reader)?.get(path)
     }

@@ -41,7 +41,7 @@ impl Edits {
         let dump = containerd.dump()?;
         let mode = PullMode::choose(containerd, &dump, journal)?;
         let mut edits = Self { mode: Some(mode), ..Self::default() };
-        if stage == Stage::Selected && journal.kept.pulls.is_some() {
+        if stage == Stage::Selected && journal.has_sharing() {
             edits.share_if_possible(containerd, &dump, mode);
         }
         edits.add(containerd.after(&edits.changes).additions(snapshotter, stage, mode)?);
@@ -53,7 +53,7 @@ impl Edits {
         let mode = PullMode::choose(containerd, dump, journal)?;
         let mut edits = Self { mode: Some(mode), ..Self::default() };
         if !mode.has_its_annotations(dump) {
-            if journal.kept.pulls.is_some() {
+            if journal.has_sharing() {
                 edits.share_if_possible(containerd, dump, mode);
             }
             let major = containerd.version.0;

@@ -99,6 +99,15 @@ fn upgrade_restores_transfer_unless_hosts_are_lost() {
 }
 
 #[test]
+fn snapshotter_can_replace_a_released_mirror() {
+    for mut node in nodes("registry.config_path = 'DIR/a:DIR/b'") {
+        node.install_as_released(true, false);
+        node.journal.kept.pulls = None;
+        assert!(!pull_mode::is_local(&node.install()));
+    }
+}
+
+#[test]
 fn regenerated_file_keeps_the_hosts_of_a_list() {
     for mut node in nodes("registry.config_path = 'DIR/a:DIR/b'") {
         node.write("b/r.example/hosts.toml", "");
