@@ -88,7 +88,7 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
 }
 
 /// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on purpose.
-fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, dump: &Dump) -> Result<bool> {
+pub(crate) fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, dump: &Dump) -> Result<bool> {
     let has_other = dump.other_snapshotter().is_some() || dump.other_plugin(&[&journal.kept.socket]).is_some();
     if has_other || !journal.kept.has_snapshotter {
         return Ok(false);
@@ -107,9 +107,12 @@ fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, dump: &Dump)
 fn has_lost_section(containerd: &Containerd, journal: &Journal) -> Result<bool> {
     for path in containerd.files()?.iter().rev() {
         let (text, file) = containerd.load(path)?;
-        if settings::has_selection(&file) {
-            // An operator would change the line that Shoal has written.
-            return Ok(journal.history(Reader::Containerd, path).is_none_or(|history| history.original == text));
+        if settings::has_cri_key(&file, "snapshotter") {
+            // An operator changes the line that Shoal has written, or adds a file with that key alone.
+            return Ok(match journal.history(Reader::Containerd, path) {
+                Some(history) => history.original == text,
+                None => settings::has_cri_key(&file, NO_ANNOTATIONS),
+            });
         }
     }
     Ok(true)

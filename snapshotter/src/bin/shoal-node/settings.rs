@@ -115,9 +115,8 @@ pub(crate) fn has_annotations(file: &Document) -> bool {
     CRI.iter().any(|section| file.holds(&below(section, NO_ANNOTATIONS), &false.into()))
 }
 
-/// Whether a file names any snapshotter for CRI.
-pub(crate) fn has_selection(file: &Document) -> bool {
-    CRI.iter().any(|section| file.get(&below(section, "snapshotter")).is_some())
+pub(crate) fn has_cri_key(file: &Document, key: &str) -> bool {
+    CRI.iter().any(|section| file.get(&below(section, key)).is_some())
 }
 
 fn last(files: &[Document], path: &[&str]) -> Option<usize> {

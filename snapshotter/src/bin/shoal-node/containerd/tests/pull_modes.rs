@@ -134,6 +134,21 @@ fn annotations_follow_the_operators_later_keys() {
 }
 
 #[test]
+fn chosen_overlayfs_is_told_from_a_replaced_section() {
+    let choice = "version = 3\n[plugins.'io.containerd.cri.v1.images']\nsnapshotter = 'overlayfs'\n";
+    for mut node in nodes("") {
+        node.install();
+        node.journal.kept.has_snapshotter = true;
+        node.journal.kept.socket = node.snapshotter.address.clone();
+        for (rest, is_lost) in [("", false), ("disable_snapshot_annotations = true\n", true)] {
+            node.write("conf.d/zzz.toml", &[choice, rest].concat());
+            let found = crate::reapply::has_lost_snapshotter(&node.containerd, &node.journal, &node.dump());
+            assert_eq!(found.expect("checked"), is_lost);
+        }
+    }
+}
+
+#[test]
 fn unpack_entries_of_overlayfs_are_copied() {
     let entry = "[[plugins.'io.containerd.transfer.v1.local'.unpack_config]]\nplatform = 'linux/riscv64'\n\
                  snapshotter = 'overlayfs'\nlayer_types = ['own/type']";
