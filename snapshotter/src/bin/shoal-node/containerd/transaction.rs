@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 
-use super::Containerd;
 use super::edits::Edits;
+use super::{Containerd, Layout};
 use crate::journal::{Change, Journal, Reader};
-use crate::kubelet;
 use crate::settings::Dump;
+use crate::{kubelet, starts};
 
 /// Changes of containerd's configuration that stand or fall together.
 #[derive(Debug)]
@@ -67,6 +67,10 @@ impl<'a> Transaction<'a> {
     pub(crate) async fn apply(&mut self, edits: &Edits, stale: bool, goal: impl Fn(&Dump) -> Result<()>) -> Result<()> {
         edits.rehearse(self.containerd, &goal)?;
         let unrehearsed = self.containerd.dump_needs_restart()?.then(|| self.containerd.dump()).transpose()?;
+        // k0s restarts containerd by itself as soon as a drop-in changes.
+        if self.containerd.layout == Layout::K0s && !edits.changes.is_empty() {
+            starts::wait(&self.containerd.client().impatient()).await;
+        }
         edits.write(self.journal)?;
         if std::mem::take(&mut self.is_restart_due) || stale || edits.needs_restart {
             self.has_restarted = true;
