@@ -12,9 +12,9 @@ use nydus_snapshotter::config::Config;
 use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
-use crate::containerd::Containerd;
 use crate::containerd::edits::Edits;
 use crate::containerd::transaction::Transaction;
+use crate::containerd::{Containerd, template};
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
 use crate::kubelet::{self, Kubelet};
@@ -191,7 +191,8 @@ async fn step_back(
         return Ok(is_due.then(|| format!("the operator:\n{}{step}", edits.diff())));
     }
     // containerd does not call a plugin that has no snapshots, so it may keep that until its next start.
-    if stage == Stage::Absent && !containerd.dump_needs_restart()? {
+    let changes_template = edits.changes.iter().any(|change| template::is_template(&change.path));
+    if stage == Stage::Absent && !changes_template && !containerd.dump_needs_restart()? {
         edits.needs_restart = false;
     }
     let check = |dump: &Dump| {
