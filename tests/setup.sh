@@ -5,7 +5,37 @@
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
 # `setup.sh vm` the emulators, and `setup.sh bench` nginx.
+#
+# `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
+# (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
 set -euo pipefail
+
+if [ "${1:-}" = containerds ]; then
+  repository=$(dirname "$0")/..
+  roots=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-$repository/target}/k8s-tools}/roots")
+  from_debian() { "$repository/systemd/package/unpack.sh" "$1" "$(dpkg --print-architecture)" "$2" containerd; }
+  from_module() {
+    command -v go >/dev/null || { echo "setup: containerd $1 needs a current Go on PATH, such as conda-forge's" >&2; exit 1; }
+    CGO_ENABLED=0 GOBIN=$2/usr/bin go install -tags no_btrfs github.com/containerd/containerd/v2/cmd/{containerd,ctr,containerd-shim-runc-v2}@"$1"
+  }
+  programs=()
+  for version in 1.7 2.1 2.4; do
+    bin=$roots/$version/usr/bin
+    if [[ ! -x $bin/containerd || ! -x $bin/ctr || ! -x $bin/containerd-shim-runc-v2 ]]; then
+      case $version in
+        1.7) from_debian trixie "$roots/$version" ;;
+        2.1) from_debian sid "$roots/$version" ;;
+        # Neither Debian nor conda-forge has it.
+        2.4) from_module v2.4.2 "$roots/$version" ;;
+      esac
+      # sid moves on to later versions.
+      "$bin/containerd" --version
+    fi >&2
+    programs+=("$bin/containerd")
+  done
+  (IFS=:; echo "${programs[*]}")
+  exit 0
+fi
 
 if [ "${1:-}" = s3 ]; then
   server=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/seaweedfs

@@ -2,20 +2,20 @@
 # A real Kubernetes on one machine: a control plane and N nodes, each node with systemd, containerd, kubelet and a disk of its own.
 #   tools                     fetch the programs that are missing: see lab/tools.sh
 #   up [N] | down             start from nothing (2 nodes) | end all of it and delete its state
-#   kubectl … | helm …        the clients, as administrator
+#   kubectl … | helm …        the clients, as administrator. HELM names another Helm program
 #   exec nI|cp CMD…           run on a node, or beside the control plane and the registries (for nydusify and curl)
 #   push NAME:TAG DIR… [-- ENTRYPOINT…]   make an image with one layer for each DIR, in the open registry
 #   reboot nI | crash nI      shut a node down in order | kill all its processes; then boot it again
 # Registries (TLS): 10.88.0.1:5000 is open, 10.88.0.1:5001 wants user:secret. Nodes are 10.88.0.11….
 # The lab has no route out and no interface on this machine. Only DNS and the API have service addresses: there is no kube-proxy.
-# CTD=2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
+# CTD=2.4|2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
 # LAYOUTS names one for each node: kubeadm (default), or an imitation of kind, eks, gke, aks, k3s, rke2 or k0s.
 # K8S_TOOLS is the directory of the programs (k8s-tools in the target directory), K8S_STATE that of disks and logs (/tmp/shoal-k8s).
 set -euo pipefail
 HERE=$(dirname "$(readlink -f "$0")")
 K8S_TOOLS=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-$HERE/../../target}/k8s-tools}")
 STATE=${K8S_STATE:-/tmp/shoal-k8s}; LAB=${STATE##*/}; CP=10.88.0.1
-KUBE=$K8S_TOOLS/kube; CTD_BIN=$K8S_TOOLS/roots/${CTD:-2.1}/usr/bin
+KUBE=$K8S_TOOLS/kube; CTD_BIN=$K8S_TOOLS/roots/${CTD:-2.4}/usr/bin
 export K8S_TOOLS CTD_BIN KUBE STATE CP PATH=/usr/sbin:/usr/bin:$PATH:$KUBE/bin KUBECONFIG=$STATE/admin.conf
 [ "${1:-}" = tools ] || unset HTTP_PROXY HTTPS_PROXY ALL_PROXY http_proxy https_proxy all_proxy
 
@@ -105,7 +105,7 @@ down) for file in "$STATE"/n*.pid "$STATE/cp.pid"; do [ ! -f "$file" ] || power_
 reboot) within "$1" systemctl reboot 2>/dev/null || true; await 200 is_off "$1"; power_off "$1"; boot "$1" ;;
 crash) power_off "$1"; boot "$1" ;;
 kubectl) kubectl "$@" ;;
-helm) HELM_CACHE_HOME=$STATE/cache HELM_CONFIG_HOME=$STATE/cache within cp "$KUBE/bin/helm" "$@" ;;
+helm) HELM_CACHE_HOME=$STATE/cache HELM_CONFIG_HOME=$STATE/cache within cp "${HELM:-$KUBE/bin/helm}" "$@" ;;
 exec) within "$@" ;;
 push) push "$@" ;;
 *) sed -n '2,13s/^# //p' "$0"; exit 2 ;;

@@ -94,7 +94,7 @@ scene_one_unit() {
   works_without_shoal
 }
 
-# Under Shoal a distribution changes a setting of CRI, and then becomes a release with containerd 2.1 and drop-ins.
+# Under Shoal a distribution changes a setting of CRI, and then becomes a release with containerd 2.4 and drop-ins.
 scene_one_unit_upgrade() {
   local node name restart='systemctl restart "k3s*" "rke2*" "k0s*"'
   chart --set mirror.plainImages=true
@@ -106,7 +106,7 @@ scene_one_unit_upgrade() {
     once "$node" "$registry/changed:1-nydus"
     says pause:2 on "$node" 'ctr -a "$(find /run/k?s -maxdepth 2 -name containerd.sock)" -n k8s.io images ls -q'
     for name in containerd containerd-shim-runc-v2; do
-      on "$node" "cd /usr/local/bin; cat >new; chmod 755 new; mv new $name" <"$K8S_TOOLS/roots/2.1/usr/bin/$name"
+      on "$node" "cd /usr/local/bin; cat >new; chmod 755 new; mv new $name" <"$K8S_TOOLS/roots/2.4/usr/bin/$name"
     done
     on "$node" "rm -f /etc/generator/early; $restart"
     once "$node" "$registry/upgraded:1-nydus"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
 #
-# Without arguments: all scenes on containerd 2.1, then install, rollout, uninstall and those of one unit on 1.7. Each scene installs the
+# Without arguments: all scenes on containerd 2.4, then install, rollout, uninstall and those of one unit on 1.7. Each scene installs the
 # chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
 #   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
@@ -55,9 +55,9 @@ play() {
 }
 
 if [ $# -gt 0 ]; then
-  play "${CTD:-2.1}" "$@"
+  play "${CTD:-2.4}" "$@"
 else
-  play 2.1 "${all[@]}"
+  play 2.4 "${all[@]}"
   all_blocks_ran || failed=1
   lab down
   play 1.7 install rollout uninstall one_unit one_unit_upgrade
