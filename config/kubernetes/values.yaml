@@ -68,6 +68,8 @@ containerd:
   configure: true
   # Empty: that of containerd.service, or else of the running containerd.
   socket: ""
+  # true: replace another snapshotter, another product's proxy_plugins.nydus, or its image endpoint in kubelet. false: refuse such a node.
+  takeOver: false
 
 snapshotter:
   # false: only the mirror runs, and containerd pulls unconverted images through it.

@@ -66,6 +66,16 @@ fn all_pulls_are_mirrored_only_on_request() -> Result<()> {
 }
 
 #[test]
+fn nodes_are_taken_over_only_on_request() -> Result<()> {
+    if has_helm() {
+        for (values, wanted) in [("", false), ("containerd.takeOver=null", false), ("containerd.takeOver=true", true)] {
+            ensure!(file(&helm("template", values)?, "node.json")?["containerd"]["takeOver"] == wanted, "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn default_values_grant_no_cluster_rights() -> Result<()> {
     if !has_helm() {
         return Ok(());

@@ -145,6 +145,7 @@ fs_prefetch: {enable: true, threads_count: 10, merging_size: 131072, prefetch_al
 containerd:
   configure: {{ .Values.containerd.configure }}
   socket: {{ .Values.containerd.socket | default nil | toJson }}
+  takeOver: {{ .Values.containerd.takeOver | default false }}
 taint: {{ .Values.startupTaint | default nil | toJson }}
 mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- $pulls := dict }}
