@@ -126,6 +126,16 @@ fn new_key_restarts_all_mirrors() -> Result<()> {
 }
 
 #[test]
+fn absent_state_renders_no_hook() -> Result<()> {
+    if has_helm() {
+        for (values, has_hook) in [("", true), ("state=absent", false)] {
+            ensure!(helm("template", values)?.contains("pre-delete") == has_hook, "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn any_release_name_gives_valid_services() -> Result<()> {
     if has_helm() {
         let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");

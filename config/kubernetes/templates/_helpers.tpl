@@ -94,7 +94,8 @@ securityContext:
   seLinuxOptions: {level: "s0:c400,c401,c411"}
 {{- end }}
 
-{{/* These three are empty for false. */}}
+{{/* These are empty for false. Under `helm template`, and so under Argo CD, `lookup` does not even return an empty list. */}}
+{{- define "shoal.seesCluster" }}{{ if lookup "v1" "ServiceAccount" .Release.Namespace "" }}true{{ end }}{{ end }}
 {{- define "shoal.metrics" }}{{ if or .Values.metrics.enabled .Values.metrics.podMonitor }}true{{ end }}{{ end }}
 {{- define "shoal.watchSecrets" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.watchSecrets }}true{{ end }}{{ end }}
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}

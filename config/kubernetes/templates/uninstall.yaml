@@ -1,3 +1,5 @@
+{{- /* Argo CD has no --no-hooks, so state=absent is its way past a hook that cannot succeed. */}}
+{{- if or (eq .Values.state "present") (include "shoal.seesCluster" .) }}
 # Makes every node retire before Helm deletes the installers. If it is applied like any other object, it only deletes itself.
 apiVersion: batch/v1
 kind: Job
@@ -32,3 +34,4 @@ spec:
           command: [shoal-node, pod, uninstall, {{ include "shoal.name" . }}, --timeout={{ int .Values.hookTimeout }}]
           env:
             - {name: SHOAL_JOB, value: {{ include "shoal.name" . }}-uninstall}
+{{- end }}

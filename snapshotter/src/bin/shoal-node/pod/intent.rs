@@ -7,8 +7,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectM
 /// Helm's library adds this annotation to what it installs.
 const RELEASE_FIELD: &str = "f:meta.helm.sh/release-name";
 const HOOK_FIELD: &str = "f:helm.sh/hook";
-/// It creates such a hook only when its application is deleted.
-const ARGO_CD: &str = "argocd-controller";
+/// It creates such a hook only when its application is deleted. Its syncs have the first name. For a delete hook it
+/// names no manager, so the API server records its program's name.
+const ARGO_CD: [&str; 2] = ["argocd-controller", "argocd-application-controller"];
 
 /// Returns why the `job` must leave the `installers` alone, if it must.
 pub(super) fn objection(job: &ObjectMeta, installers: &ObjectMeta) -> Option<String> {
@@ -16,7 +17,9 @@ pub(super) fn objection(job: &ObjectMeta, installers: &ObjectMeta) -> Option<Str
         return Some("this Job is older than the release".to_owned());
     }
     let runs_hooks = |name: &&str| {
-        name.to_lowercase().contains("helm") || *name == ARGO_CD || writers(installers, RELEASE_FIELD).contains(name)
+        name.to_lowercase().contains("helm")
+            || ARGO_CD.contains(name)
+            || writers(installers, RELEASE_FIELD).contains(name)
     };
     let creators = writers(job, HOOK_FIELD);
     (!creators.iter().any(runs_hooks))
@@ -49,7 +52,9 @@ mod tests {
             ("helm", RELEASE_FIELD, "helm", 2, true),
             ("helm", RELEASE_FIELD, "helm-controller", 3, true),
             ("fleetagent", RELEASE_FIELD, "fleetagent", 3, true),
-            (ARGO_CD, "f:other", ARGO_CD, 3, true),
+            ("argocd-controller", "f:other", "argocd-controller", 3, true),
+            ("argocd-controller", "f:other", "argocd-application-controller", 3, true),
+            ("argocd-controller", "f:other", "argocd-application-controller", 1, false),
             ("helm", RELEASE_FIELD, "helm", 1, false),
             ("helm", RELEASE_FIELD, "kubectl-client-side-apply", 3, false),
             ("kustomize-controller", "f:other", "kustomize-controller", 3, false),
