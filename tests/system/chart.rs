@@ -83,7 +83,7 @@ fn default_values_grant_no_cluster_rights() -> Result<()> {
     let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
     for word in [
         "ClusterRole",
-        "- secrets",
+        "- watch",
         "automountServiceAccountToken: true",
         "PodMonitor",
         "ShoalReadsFail",
@@ -110,16 +110,15 @@ fn every_pod_takes_labels_annotations_and_resources() -> Result<()> {
 }
 
 #[test]
-fn new_key_restarts_all_mirrors() -> Result<()> {
+fn two_renderings_are_equal_and_hold_no_key() -> Result<()> {
     if has_helm() {
-        let mirrors = |values| {
-            let rendered = helm("template", values)?;
-            let found = rendered.split("\n---").find(|object| object.contains("command: [nydus-p2p"));
-            found.map(str::to_owned).context("no DaemonSet of mirrors")
-        };
-        for (values, is_same) in [("", false), ("mirror.existingSecret=key", true)] {
-            let first = mirrors(values)?;
-            ensure!((mirrors(values)? == first) == is_same, "{values}");
+        for (values, makes_key) in [("", true), (EVERYTHING, true), ("mirror.existingSecret=key", false)] {
+            let first = helm("template", values)?;
+            ensure!(helm("template", values)? == first && !first.contains("cluster.key:"), "{values}");
+            ensure!(first.matches("kind: Secret").count() == usize::from(makes_key), "{values}");
+            for word in ["SHOAL_MAKE_KEY", "- secrets", "serviceAccountToken"] {
+                ensure!(first.contains(word) == makes_key, "{values}: {word}");
+            }
         }
     }
     Ok(())

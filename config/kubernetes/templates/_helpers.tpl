@@ -96,6 +96,7 @@ securityContext:
 
 {{/* These are empty for false. Under `helm template`, and so under Argo CD, `lookup` does not even return an empty list. */}}
 {{- define "shoal.seesCluster" }}{{ if lookup "v1" "ServiceAccount" .Release.Namespace "" }}true{{ end }}{{ end }}
+{{- define "shoal.podsMakeKey" }}{{ if not (or .Values.mirror.existingSecret (include "shoal.seesCluster" .)) }}true{{ end }}{{ end }}
 {{- define "shoal.metrics" }}{{ if or .Values.metrics.enabled .Values.metrics.podMonitor }}true{{ end }}{{ end }}
 {{- define "shoal.watchSecrets" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.watchSecrets }}true{{ end }}{{ end }}
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}

@@ -4,10 +4,28 @@
 {{- $config := mergeOverwrite (include "shoal.mirrorConfig" . | fromYaml) .Values.mirror.config | toPrettyJson }}
 {{- $checksum := print $config (include "shoal.authorities" .) (include "shoal.sourceAuthorities" .) | sha256sum }}
 {{- $annotations := dict "checksum/config" $checksum "kubectl.kubernetes.io/default-container" "mirror" }}
-{{- if not .Values.mirror.existingSecret }}
+{{- $secret := .Values.mirror.existingSecret | default $name }}
+{{- $makesKey := include "shoal.podsMakeKey" . }}
+{{- if $makesKey }}
+{{- $secret = printf "%s-mirror-key" (include "shoal.name" .) }}
+# The first mirror's pod puts the key here. No manifest ever has that field, so no later apply removes it.
+apiVersion: v1
+kind: Secret
+metadata: {{- include "shoal.metadata" (list . "mirror-key") | nindent 2 }}
+---
+{{- /* Argo CD tells Helm the cluster's kinds. A plain `helm template` knows none, and kubectl would empty this Secret. */}}
+{{- if .Capabilities.APIVersions.Has "apps/v1/DaemonSet" }}
+# An earlier installation may have its key here. Argo CD neither applies nor prunes an object that it is told to skip.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
+  annotations: {argocd.argoproj.io/hook: Skip}
+---
+{{- end }}
+{{- else if not .Values.mirror.existingSecret }}
 {{- $key := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
 {{- $_ := set $annotations "checksum/key" (sha256sum $key) }}
-# Each `helm template` makes a new key, with which all mirrors restart. Set mirror.existingSecret to avoid that.
 apiVersion: v1
 kind: Secret
 metadata: {{- include "shoal.metadata" (list . "mirror") | nindent 2 }}
@@ -64,12 +82,18 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            {{- if $makesKey }}
+            - {name: SHOAL_MAKE_KEY, value: {{ $name }}}
+            {{- end }}
           resources: {{ toJson .Values.mirror.resources }}
           volumeMounts:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
             - {name: run, mountPath: /run/shoal}
             - {name: cache, mountPath: {{ $directory }}, readOnly: true}
-            {{- if .Values.mirror.zoneLabel }}
+            {{- if $makesKey }}
+            - {name: key, mountPath: /etc/shoal-key, readOnly: true}
+            {{- end }}
+            {{- if or $makesKey .Values.mirror.zoneLabel }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
       containers:
@@ -121,13 +145,13 @@ spec:
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
         # Mode 0440: the mirror refuses a key that everybody can read.
-        - {name: key, secret: {secretName: {{ .Values.mirror.existingSecret | default $name | quote }}, defaultMode: 288}}
+        - {name: key, secret: {secretName: {{ quote $secret }}, defaultMode: 288}}
         - {name: run, emptyDir: {medium: Memory}}
         - {name: cache, hostPath: {path: {{ $directory }}, type: DirectoryOrCreate}}
         {{- range $index, $source := .Values.sources }}{{ with .lend }}
         - {name: account-{{ $index }}, secret: {secretName: {{ quote .secret }}, defaultMode: 288}}
         {{- end }}{{ end }}
-        {{- if .Values.mirror.zoneLabel }}
+        {{- if or $makesKey .Values.mirror.zoneLabel }}
         # For the init container only: the mirror itself has no access to the API.
         - name: account
           projected:

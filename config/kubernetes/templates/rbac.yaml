@@ -25,6 +25,15 @@ uninstall:
     - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}-mirror], verbs: [get, delete]}
     - {apiGroups: [""], resources: [pods], resourceNames: [{{ $name }}-test], verbs: [delete]}
     - {apiGroups: [""], resources: [pods], verbs: [list]}
+{{- if include "shoal.podsMakeKey" . }}
+{{- /* Not `create`: a new Secret can ask for the token of any account in the namespace. */}}
+key:
+  account: mirror
+  namespace: {{ quote .Release.Namespace }}
+  rules:
+    - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-mirror-key, {{ $name }}-mirror], verbs: [get, patch]}
+    - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-mirror], verbs: [get]}
+{{- end }}
 {{- if .Values.startupTaint }}
 taint: {account: node, rules: [{apiGroups: [""], resources: [nodes], verbs: [get, patch]}]}
 {{- end }}

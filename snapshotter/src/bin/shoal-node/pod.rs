@@ -8,6 +8,7 @@ mod host;
 mod hosts;
 mod installer;
 mod intent;
+mod key;
 mod mirror;
 mod package;
 mod pulls;

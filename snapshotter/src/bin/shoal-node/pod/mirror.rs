@@ -16,13 +16,14 @@ use nydus_host::private;
 use serde_json::Value;
 
 use super::host::Directories;
-use super::{api, files, settings};
+use super::{api, files, key, settings};
 
 /// The user and group of the mirror's pod.
 const USER: u32 = 65532;
 const METRICS: &str = "127.0.0.1:4002";
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECTORIES: Directories = Directories("mirror-directories");
+const MOUNTED_KEY: &str = "/etc/shoal-key/cluster.key";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Where Debian and Alpine, Red Hat, and SUSE keep the trusted CAs.
 const CA_BUNDLES: [&str; 3] =
@@ -38,6 +39,9 @@ pub(crate) struct Options {
     /// The label of the node that names its zone
     #[arg(long)]
     zone_label: Option<String>,
+    /// The name of the mirrors' objects, if their pods make the cluster key
+    #[arg(long, env = "SHOAL_MAKE_KEY")]
+    make_key: Option<String>,
     #[arg(long)]
     output: PathBuf,
 }
@@ -89,6 +93,16 @@ pub(super) async fn configure(options: &Options) -> Result<()> {
         None => None,
     };
     complete(&mut config, options.address, zone)?;
+    let key_file = &mut config["swarm"]["cluster_key_file"];
+    if let Some(mirrors) = &options.make_key
+        && *key_file == MOUNTED_KEY
+        && !Path::new(MOUNTED_KEY).exists()
+    {
+        // kubelet may take a minute to bring a changed Secret into the volume.
+        let copy = options.output.with_file_name("cluster.key");
+        files::write(&copy, &key::obtain(api::client()?, mirrors).await?, 0o600)?;
+        *key_file = copy.to_string_lossy().into();
+    }
     let text = toml::to_string(&config).context("making the mirror's configuration from the values")?;
     files::write(&options.output, text.as_bytes(), 0o600)
 }
