@@ -108,7 +108,7 @@ mirror:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
-# The key of a taint that the installer lifts when its node is ready.
+# The key of a taint that the installer lifts when its node is ready, such as startup-taint.cluster-autoscaler.kubernetes.io/shoal.
 startupTaint: ""
 nodeSelector: {}
 affinity: {}

@@ -170,7 +170,7 @@ scene_values() {
   local before
   readers; before=$(containers_of reader)
   kubectl label --overwrite node n1 topology.kubernetes.io/zone=east
-  kubectl taint --overwrite node n1 shoal.example.com/starting:NoSchedule other=kept:PreferNoSchedule
+  kubectl taint --overwrite node n1 startup-taint.cluster-autoscaler.kubernetes.io/shoal:NoSchedule other=kept:PreferNoSchedule
   cp "$K8S_STATE/ca.crt" ca.crt
   page reference/chart Example 1
   rolled_out; await is_one_cluster
