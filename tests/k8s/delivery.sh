@@ -4,7 +4,7 @@ rendered() { helm template shoal config/kubernetes -n shoal --set "image=$regist
 namespace() { kubectl create namespace shoal --dry-run=client -o yaml | kubectl apply -f -; }
 # outlasts_hook: the Job runs, deletes itself, and leaves the rest.
 outlasts_hook() {
-  await not kubectl -n shoal get job shoal-uninstall
+  await lacks shoal-uninstall kubectl -n shoal get jobs -o name
   rolled_out; await is_one_cluster
   on_all 'test ! -e /etc/systemd/system/shoal-retire.service; systemctl is-active --quiet nydus-snapshotter'
 }

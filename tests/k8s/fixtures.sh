@@ -9,12 +9,19 @@ kubectl() { lab kubectl "$@"; }
 helm() { lab helm "$@"; }
 nydusify() { DOCKER_CONFIG=$K8S_STATE/work lab exec cp "$K8S_STATE/programs/nydusify" "$@"; }
 on() { lab exec "$1" bash -euc "$2"; }
-on_all() { local node; for node in "${nodes[@]}"; do on "$node" "$1"; done; }
+on_all() { local node; for node in "${nodes[@]}"; do on "$node" "$1" || return; done; }
 fail() { echo "$*" >&2; exit 1; }
-not() { ! "$@"; }
+not() { [ "$1" != says ] || fail '`not says` is also true of a command that fails: use `lacks`'; ! "$@"; }
 same() { [ "$1" = "$2" ] || fail "expected: $1"$'\n'"found:    $2"; }
 # says PATTERN CMD...: whether the command's output matches.
 says() { grep -qE -- "$1" <<<"$("${@:2}" 2>&1)"; }
+# lacks PATTERN CMD...: whether the command succeeds, and its output does not match.
+lacks() {
+  local output status=0
+  output=$("${@:2}" 2>&1) || { echo "$output" >&2; return 1; }
+  grep -E -- "$1" <<<"$output" >&2 || status=$?
+  [ $status = 1 ]
+}
 
 # await CMD...: the limit only keeps a broken run from hanging.
 await() {
@@ -140,7 +147,7 @@ leftovers() {
   on_all '{ ps -eo comm; cat /proc/mounts; systemctl list-units --plain; systemctl list-unit-files
     find /etc /var/lib /var/lib/containerd /mnt/* -maxdepth 1; } 2>/dev/null | grep -E "nydus|shoal-(chart|mirror|node|retire)" || true'
 }
-is_clean() { ! leftovers | grep .; }
+is_clean() { lacks . leftovers; }
 # Ends the pods that have their files on the snapshotter, and waits until the nodes are as before.
 cleaned() {
   kubectl delete deployments,pods --all

@@ -25,7 +25,7 @@ serves_private_pods() {
     await intact "first-$node"
     await says 'the node is set up' installer_log "$node"
     # The settings were back in time.
-    not says restarting installer_log "$node"
+    lacks restarting installer_log "$node"
     once "$node" "$private/second:1-nydus" 'imagePullSecrets: [{name: pull}]'
     await is_healthy "$node"
     before=$(metric "$node" served_bytes_total)
@@ -55,7 +55,7 @@ scene_regenerated_mirror() {
     once "$node" "$registry/mirrored:1"
     [ "$(metric "$node" served_bytes_total)" -ge $((4 << 20)) ]
     await says 'the node is set up' installer_log "$node"
-    not says restarting installer_log "$node"
+    lacks restarting installer_log "$node"
   done
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
@@ -114,7 +114,7 @@ scene_one_unit_upgrade() {
   done
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
-  not says 'shoal|\.tmpl' node_files
+  lacks 'shoal|\.tmpl' node_files
   for node in "${nodes[@]}"; do once "$node" "$registry/plain:1"; done
 }
 
@@ -161,7 +161,7 @@ scene_templates() {
   once n1 "$registry/later:1-nydus"
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
-  not says nydus on n1 "$dump"
+  lacks nydus on n1 "$dump"
   on n1 "rm $etc/containerd/config.toml.tmpl; systemctl restart k3s-agent"
   works_without_shoal
 }
@@ -176,7 +176,7 @@ scene_wiped() {
     printf "[Service]\nExecStartPre=-/bin/sh -c \"rm -r $PWD/k3s-agent.service.d && rm -r /var/lib/rancher/k3s/agent\"\n" >k3s-agent.service.d/a.conf'
   lab crash n1
   await on n1 '! systemctl is-active shoal-fallback && shoal-node doctor'
-  not says 'shoal-node:' on n1 'journalctl -o cat -u shoal-fallback'
+  lacks 'shoal-node:' on n1 'journalctl -o cat -u shoal-fallback'
   once n1 "$registry/plain:1"; once n1 "$registry/later:1-nydus"
   pod old n1 "$registry/old:1"; started old
   same "$sum" "$(kubectl exec old -- md5sum data)"

@@ -601,7 +601,7 @@ scene_reinstall() {
   kubectl label --overwrite node n1 n2 shoal=chosen
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set nodeSelector.shoal=chosen >/dev/null
   rolled_out
-  await not says ' n3 ' kubectl -n shoal get pods -o wide
+  await lacks ' n3 ' kubectl -n shoal get pods -o wide
   shoal-node() { on n3 "shoal-node $*"; }
   page guides/remove 'Special cases' 1
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set state=absent >/dev/null
