@@ -1,6 +1,6 @@
 # The scenes of run.sh for other ways to apply the chart, and for clusters with rules.
 
-rendered() { helm template shoal config/kubernetes -n shoal --set "image=$registry/shoal:1,maxUnavailable=100%" "$@"; }
+rendered() { helm template shoal "${CHART:-config/kubernetes}" -n shoal --set "image=$registry/shoal:1,maxUnavailable=100%" "$@"; }
 namespace() { kubectl create namespace shoal --dry-run=client -o yaml | kubectl apply -f -; }
 # outlasts_hook: the Job runs, deletes itself, and leaves the rest.
 outlasts_hook() {
@@ -9,18 +9,99 @@ outlasts_hook() {
   on_all 'test ! -e /etc/systemd/system/shoal-retire.service; systemctl is-active --quiet nydus-snapshotter'
 }
 
-# With its hooks, and twice, so with two keys.
+key_in() { kubectl -n shoal get secret "$1" -o 'jsonpath={.data.cluster\.key}' | base64 -d | grep -xE '[0-9a-f]{64}'; }
+mirrors() { kubectl -n shoal get pods -l app.kubernetes.io/component=mirror -o name; }
+chart_objects() {
+  kubectl -n shoal get secrets,configmaps,services,serviceaccounts,roles,rolebindings,resourcequotas,daemonsets,jobs -l app.kubernetes.io/name=shoal -o name
+}
+removed_by_kubectl() { page guides/gitops kubectl 2 >/dev/null; await lacks . chart_objects; cleaned; }
+
+# Twice with its hooks, and once on the server's side.
 scene_rendered() {
+  local key before right
   uninstalled; namespace
   rendered | kubectl apply -f - >/dev/null; outlasts_hook
+  key=$(key_in shoal-mirror-key); before=$(mirrors)
   rendered | kubectl apply -f - >/dev/null; outlasts_hook
+  rendered --no-hooks | kubectl apply --server-side --force-conflicts -f - >/dev/null; rolled_out
+  same "$before" "$(mirrors)"
   kubectl -n shoal delete pod -l app.kubernetes.io/component=mirror --field-selector spec.nodeName=n1
   rolled_out; await is_one_cluster
-  kubectl -n shoal delete daemonset/shoal-mirror pod/shoal-test
-  rendered --set state=absent --no-hooks | kubectl apply -f - >/dev/null
-  kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node | tail -1
-  rendered | kubectl delete --ignore-not-found -f - >/dev/null
-  cleaned
+  same "$key" "$(key_in shoal-mirror-key)"
+  for right in create:secrets list:secrets get:secret/other delete:secret/shoal-mirror-key; do
+    says '^no$' kubectl -n shoal auth can-i "${right%:*}" "${right#*:}" --as system:serviceaccount:shoal:shoal-mirror
+  done
+  # On nodes that are set up, all pods find the empty Secret at the same moment.
+  kubectl -n shoal delete secret/shoal-mirror-key daemonset/shoal-mirror --cascade=foreground
+  rendered --no-hooks | kubectl apply -f - >/dev/null; rolled_out; await is_one_cluster
+  same 1 "$(kubectl -n shoal logs -l app.kubernetes.io/component=mirror -c configure | grep -c 'put the cluster key')"
+  lacks "$key" key_in shoal-mirror-key
+  removed_by_kubectl
+}
+
+# From a chart that rendered its key, back to it, and forth again.
+scene_rendered_upgrade() {
+  local key
+  uninstalled; namespace; sources_of 6626c7d
+  CHART=released/config/kubernetes rendered --no-hooks >released.yaml
+  for _ in 1 2; do
+    kubectl apply -f released.yaml >/dev/null; rolled_out; await is_one_cluster
+    key=$(key_in shoal-mirror)
+    page guides/gitops kubectl 1 >/dev/null; rolled_out; await is_one_cluster
+    same "$key $key" "$(key_in shoal-mirror) $(key_in shoal-mirror-key)"
+  done
+  removed_by_kubectl
+}
+
+# argo_sync [FLAG...]: as Argo CD, tells Helm the cluster's kinds, applies what is not to be skipped, and prunes what is not rendered.
+argo_sync() {
+  local object objects
+  rendered --no-hooks --api-versions apps/v1/DaemonSet "$@" | kubectl create --dry-run=client -o json -f - >wanted.json
+  jq 'select(.metadata.annotations["argocd.argoproj.io/hook"] != "Skip")' wanted.json | kubectl apply --field-manager=argocd-controller -f - >/dev/null
+  kubectl create --dry-run=client -o name -f wanted.json >wanted
+  objects=$(chart_objects)
+  for object in $objects; do grep -qxF "$object" wanted || kubectl -n shoal delete --ignore-not-found "$object"; done
+  rolled_out; await is_one_cluster
+}
+
+# An upgrade, a self-heal, a rollback, a Secret of the operator's, and the deletion of the Application.
+scene_argo_cd() {
+  local key before
+  uninstalled; namespace; sources_of 6626c7d
+  CHART=released/config/kubernetes argo_sync
+  key=$(key_in shoal-mirror)
+  argo_sync; before=$(mirrors)
+  argo_sync
+  same "$before" "$(mirrors)"
+  same "$key $key" "$(key_in shoal-mirror) $(key_in shoal-mirror-key)"
+  CHART=released/config/kubernetes argo_sync
+
+  kubectl -n shoal delete secret shoal-key --ignore-not-found
+  page reference/kubernetes 'The cluster key' 1; key=$(key_in shoal-key)
+  argo_sync --set mirror.existingSecret=shoal-key
+  lacks '^secret/' chart_objects
+
+  rendered --show-only templates/uninstall.yaml | kubectl create --field-manager=argocd-application-controller -f -
+  kubectl -n shoal wait --for=condition=complete --timeout=400s job/shoal-uninstall
+  kubectl -n shoal delete job shoal-uninstall
+  kubectl delete --ignore-not-found -f wanted.json >/dev/null
+  await lacks . chart_objects; cleaned
+  same "$key" "$(key_in shoal-key)"
+}
+
+# As with the manual's settings for Flux, Helm waits, but not for Jobs. This preheat never succeeds.
+scene_helm_3() {
+  local key flags=(--wait --timeout 10m --set "preheat.jobs[0].name=$registry/missing:1")
+  uninstalled
+  export HELM=$K8S_TOOLS/helm3/bin/helm
+  says '^v3\.' helm version --short
+  chart "${flags[@]}"; key=$(key_in shoal-mirror)
+  page start/kubernetes Install 3
+  lazy third 1; once n1 "$registry/third:1-nydus"
+  chart "${flags[@]}"
+  same "$key" "$(key_in shoal-mirror)"
+  lacks '-key$' chart_objects
+  uninstalled; await lacks . chart_objects
 }
 
 # The hook of a failed uninstall gets to run under the next release.
@@ -84,16 +165,13 @@ scene_dns_down() {
   [ "$(metric n1 served_bytes_total)" -ge $((before + (4 << 20))) ]
 }
 
-# From the chart and the programs of the last release, and back to them.
+# From the chart and the programs of an earlier release, and back to them.
 scene_released() {
-  local before programs=${SHOAL_RELEASED_PROGRAMS:-}
-  [ -n "$programs" ] || programs=$(cd "$repository"; tests/release.sh a148f01 "${packaged[@]}")
+  local before
   uninstalled; namespace
-  rm -rf released; mkdir -p released/programs; git -C "$repository" archive a148f01 | tar -xC released
-  stripped "$programs" released/programs
-  GZIP_LEVEL=1 lab exec cp released/systemd/package/image.sh released/programs dist "$registry/shoal:0"
+  release a148f01 "${SHOAL_RELEASED_PROGRAMS:-}"
   # That chart has no quota for its class.
-  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:0,maxUnavailable=100%,priorityClassName=" >/dev/null
+  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:a148f01,maxUnavailable=100%,priorityClassName=" >/dev/null
   rolled_out; readers
   state() { containers_of reader; pids containerd kubelet; }
   before=$(state)

@@ -14,7 +14,7 @@ fail() { echo "$*" >&2; exit 1; }
 not() { [ "$1" != says ] || fail '`not says` is also true of a command that fails: use `lacks`'; ! "$@"; }
 same() { [ "$1" = "$2" ] || fail "expected: $1"$'\n'"found:    $2"; }
 # says PATTERN CMD...: whether the command's output matches.
-says() { grep -qE -- "$1" <<<"$("${@:2}" 2>&1)"; }
+says() { grep -qE -- "$1" <<<"$("${@:2}" 2>&1 || true)"; }
 # lacks PATTERN CMD...: whether the command succeeds, and its output does not match.
 lacks() {
   local output status=0
@@ -158,6 +158,16 @@ uninstalled() { if is_installed; then helm uninstall shoal -n shoal --timeout 10
 
 # stripped FROM TO
 stripped() { local name; for name in "${packaged[@]}"; do strip "$1/$name" -o "$2/$name"; done; }
+# sources_of COMMIT: puts that release's files into `released`.
+sources_of() { rm -rf released; mkdir released; git -C "$repository" archive "$1" | tar -xC released; }
+# release COMMIT [PROGRAMS]: also pushes its image as shoal:COMMIT.
+release() {
+  local programs=${2:-}
+  [ -n "$programs" ] || programs=$(cd "$repository"; tests/release.sh "$1" "${packaged[@]}")
+  sources_of "$1"; mkdir released/programs
+  stripped "$programs" released/programs
+  GZIP_LEVEL=1 lab exec cp released/systemd/package/image.sh released/programs dist "$registry/shoal:$1"
+}
 
 prepare() (
   lab up ${#nodes[@]}

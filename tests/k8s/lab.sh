@@ -9,7 +9,8 @@
 # Registries (TLS): 10.88.0.1:5000 is open, 10.88.0.1:5001 wants user:secret. Nodes are 10.88.0.11….
 # The lab has no route out and no interface on this machine. Only DNS and the API have service addresses: there is no kube-proxy.
 # CTD=2.4|2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
-# LAYOUTS names one for each node: kubeadm (default), or an imitation of kind, eks, gke, aks, k3s, rke2 or k0s.
+# LAYOUTS names one for each node: kubeadm (default), stock (keeps layers, has a verifier), native (that snapshotter),
+# or an imitation of kind, eks, gke, aks, k3s, rke2 or k0s.
 # K8S_TOOLS is the directory of the programs (k8s-tools in the target directory), K8S_STATE that of disks and logs (/tmp/shoal-k8s).
 set -euo pipefail
 HERE=$(dirname "$(readlink -f "$0")")
@@ -108,5 +109,5 @@ kubectl) kubectl "$@" ;;
 helm) HELM_CACHE_HOME=$STATE/cache HELM_CONFIG_HOME=$STATE/cache within cp "${HELM:-$KUBE/bin/helm}" "$@" ;;
 exec) within "$@" ;;
 push) push "$@" ;;
-*) sed -n '2,13s/^# //p' "$0"; exit 2 ;;
+*) sed -n '2,14s/^# //p' "$0"; exit 2 ;;
 esac

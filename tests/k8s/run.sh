@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
 #
-# Without arguments: all scenes on containerd 2.4, then install, rollout, uninstall and those of one unit on 1.7. Each scene installs the
-# chart if it needs it. Variables, besides those of lab.sh:
+# Without arguments: all scenes on containerd 2.4, then install, rollout, uninstall and those of one unit on 1.7, and verifier on 2.1.
+# Each scene installs the chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
 #   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
 #   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
@@ -15,11 +15,13 @@ source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
 source tests/k8s/delivery.sh
 source tests/k8s/layouts.sh
+source tests/k8s/harmless.sh
 
 all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain signed preheat rotation
   providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall
-  rendered stale_hook dns_down strict_cluster read_only released kind regenerated regenerated_mirror flags_only one_unit one_unit_upgrade
-  fallback templates wiped)
+  stale_hook dns_down strict_cluster read_only released kind regenerated regenerated_mirror
+  flags_only one_unit one_unit_upgrade fallback templates wiped restarts taint rendered rendered_upgrade argo_cd
+  helm_3 verifier verifier_upgrade other_snapshotter)
 for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
@@ -61,5 +63,7 @@ else
   all_blocks_ran || failed=1
   lab down
   play 1.7 install rollout uninstall one_unit one_unit_upgrade
+  lab down
+  play 2.1 verifier
 fi
 exit $failed
