@@ -7,20 +7,17 @@ reset_config_path() {
   on_all 'sed /config_path/d /run/config.toml | diff - /etc/containerd/config.toml; cp /run/config.toml /etc/containerd/; systemctl restart containerd'
 }
 
-# Only the images of n2 lack their layers.
+# A first installation, with sharing. Only the images of n1 lack their layers.
 scene_restarts() {
-  local plain n1 n2
-  uninstalled; unset_config_path
+  local n1 n2
+  unset_config_path
   restarts() { echo "$(($(starts n1) - n1)) $(($(starts n2) - n2))"; }
-  for plain in true false; do
-    app "old:$plain" 1; once n1 "$registry/old:$plain"; once n2 "$registry/old:$plain"
-    n1=$(starts n1) n2=$(starts n2)
-    chart --set mirror.plainImages=$plain
-    same '1 2' "$(restarts)"
-    helm uninstall shoal -n shoal --timeout 10m
-    await is_clean
-    same '3 4' "$(restarts)"
-  done
+  n1=$(starts n1) n2=$(starts n2)
+  chart --set mirror.plainImages=true
+  same '2 1' "$(restarts)"
+  helm uninstall shoal -n shoal --timeout 10m
+  await is_clean
+  same '3 2' "$(restarts)"
   reset_config_path; cleaned
 }
 

@@ -3,7 +3,7 @@
 # The nodes of each scene. All others have three with kubeadm's layout.
 declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s'
   [regenerated_mirror]='eks gke' [kind]=kind [fallback]='k3s aks k0s' [templates]=k3s [wiped]=k3s [one_unit_upgrade]='k3s rke2 k0s'
-  [restarts]='stock kubeadm' [taint]='stock kubeadm' [rendered]='stock kubeadm' [rendered_upgrade]='stock kubeadm' [argo_cd]='stock kubeadm'
+  [restarts]='kubeadm stock' [taint]='stock kubeadm' [rendered]='stock kubeadm' [rendered_upgrade]='stock kubeadm' [argo_cd]='stock kubeadm'
   [helm_3]=stock [verifier]=stock [verifier_upgrade]=stock [other_snapshotter]=native)
 
 has_containers() { same "$2" "$(containers_of "$1")"; }
