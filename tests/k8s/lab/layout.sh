@@ -51,8 +51,8 @@ case $1 in
   kubeadm) ;;
   stock | native)
     # With this key, CRI does not pull through the transfer service, which alone asks verifiers.
-    sed -i '/discard_unpacked_layers/d; /cri.v1.images/d' etc/containerd/config.toml
-    [ "$1" = stock ] || sed -i '/containerd\]$/a\  snapshotter = "native"' etc/containerd/config.toml
+    sed -i /discard_unpacked_layers/d etc/containerd/config.toml
+    [ "$1" = stock ] || sed -Ei '/(containerd|images")\]$/a\  snapshotter = "native"' etc/containerd/config.toml
     install -D /dev/stdin opt/containerd/image-verifier/bin/names <<'E'
 #!/bin/sh
 case "$*" in *forbidden*) echo "the verifier forbids this name"; exit 1 ;; esac
