@@ -22,6 +22,12 @@ outcome=green
 alone=egress_stays_bounded_under_faults
 SHOAL_ALL=1 tests/run.py -- --include-ignored --skip $alone 2>&1 | tee "$logs/tests.log" || outcome=RED
 cargo test --workspace --locked --test system -- --ignored $alone 2>&1 | tee -a "$logs/tests.log" || outcome=RED
+# What differs between versions of containerd. Pods in user namespaces need the lab's newer runc.
+export K8S_TOOLS=${K8S_TOOLS:-$(realpath -m "${CARGO_TARGET_DIR:-target}")/k8s-tools}
+tests/k8s/lab.sh tools
+containerds=$(tests/setup.sh containerds)
+PATH=$K8S_TOOLS/kube/bin:$PATH SHOAL_CONTAINERD=$containerds \
+  tests/run.py -- --include-ignored package::{settings,installer,pulls,samples} plain::parity containerd::tests 2>&1 | tee -a "$logs/tests.log" || outcome=RED
 tests/k8s/run.sh 2>&1 | tee "$logs/k8s.log" || outcome=RED
 
 {
