@@ -290,7 +290,11 @@ impl Containerd {
                     let is_copy = Dump(file.clone()).stage() == Stage::Selected;
                     let history = history.or(journal.history(Reader::Containerd, &self.config).filter(|_| is_copy));
                     let original = history.map_or(Some(&*before), |history| history.original.as_deref());
-                    settings::remove(&mut file, &Document::parse(original.unwrap_or(EMPTY))?, stage)?;
+                    let mut original = Document::parse(original.unwrap_or(EMPTY))?;
+                    if journal.kept.has_left_annotations {
+                        settings::copy_annotations(&file, &mut original)?;
+                    }
+                    settings::remove(&mut file, &original, stage)?;
                     Some(file.text())
                 }
             };

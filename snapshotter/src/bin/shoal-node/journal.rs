@@ -124,7 +124,7 @@ pub(crate) struct Pulls {
 }
 
 /// The services whose settings `reapply` puts back, each as it ran: the command of a unit may have only variables.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Kept {
     pub(crate) containerd: Option<Service>,
@@ -133,6 +133,8 @@ pub(crate) struct Kept {
     pub(crate) pulls: Option<Selection>,
     /// The mode for which containerd's files were last edited.
     pub(crate) pull_mode: Option<PullMode>,
+    /// Shoal has left `disable_snapshot_annotations` at its default, so another value is not its to take back.
+    pub(crate) has_left_annotations: bool,
     pub(crate) kubelet: Option<Service>,
     /// The snapshotter's configuration.
     pub(crate) config: PathBuf,

@@ -73,8 +73,11 @@ fn operators_causes(containerd: &Containerd, dump: &Dump, journal: &Journal) -> 
     Ok(local_pull_causes(original.dump()?.0.root()))
 }
 
-/// Whether the key comes from `shoal-node`, and not from an operator who has configured the node by hand.
+/// Whether the key comes from `shoal-node`, and not from the operator or another installer.
 fn has_enabled_annotations(containerd: &Containerd, journal: &Journal) -> Result<bool> {
+    if journal.kept.has_left_annotations {
+        return Ok(false);
+    }
     for path in containerd.files()? {
         let Some(history) = journal.history(Reader::Containerd, &path) else { continue };
         let original = Document::parse(history.original.as_deref().unwrap_or_default())?;

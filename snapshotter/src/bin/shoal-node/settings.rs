@@ -115,6 +115,16 @@ pub(crate) fn has_annotations(file: &Document) -> bool {
     CRI.iter().any(|section| file.holds(&below(section, NO_ANNOTATIONS), &false.into()))
 }
 
+/// Makes [`remove`] take the annotations that `file` enables for a part of the `original`.
+pub(crate) fn copy_annotations(file: &Document, original: &mut Document) -> Result<()> {
+    for path in CRI.map(|section| below(section, NO_ANNOTATIONS)) {
+        if file.holds(&path, &false.into()) {
+            original.set(&path, false.into())?;
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn has_cri_key(file: &Document, key: &str) -> bool {
     CRI.iter().any(|section| file.get(&below(section, key)).is_some())
 }

@@ -27,6 +27,8 @@ pub(crate) struct Edits {
     pub(crate) needs_restart: bool,
     sharing: Sharing,
     mode: Option<PullMode>,
+    /// Whether these edits decide the value of [`settings::NO_ANNOTATIONS`].
+    decides_annotations: bool,
 }
 
 impl Edits {
@@ -41,6 +43,8 @@ impl Edits {
         let dump = containerd.dump()?;
         let mode = PullMode::choose(containerd, &dump, journal)?;
         let mut edits = Self { mode: Some(mode), ..Self::default() };
+        edits.decides_annotations =
+            stage == Stage::Selected && (mode == PullMode::Transfer || !mode.has_its_annotations(&dump));
         if stage == Stage::Selected && journal.has_sharing() {
             edits.share_if_possible(containerd, &dump, mode);
         }
@@ -53,6 +57,7 @@ impl Edits {
         let mode = PullMode::choose(containerd, dump, journal)?;
         let mut edits = Self { mode: Some(mode), ..Self::default() };
         if !mode.has_its_annotations(dump) {
+            edits.decides_annotations = true;
             if journal.has_sharing() {
                 edits.share_if_possible(containerd, dump, mode);
             }
@@ -150,6 +155,9 @@ impl Edits {
             let is_unchanged = journal::read(&change.path)? == change.before;
             ensure!(is_unchanged, "another program has just changed {}: try again", change.path.display());
             journal.apply(Reader::Containerd, std::slice::from_ref(change))?;
+        }
+        if self.decides_annotations {
+            journal.kept.has_left_annotations = self.mode == Some(PullMode::Transfer);
         }
         Ok(())
     }

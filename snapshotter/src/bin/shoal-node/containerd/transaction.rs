@@ -29,7 +29,7 @@ impl<'a> Transaction<'a> {
     ) -> Result<()> {
         let was_killed = journal.is_pending(Reader::Containerd);
         let earlier_sharing = journal.pulls.config.clone();
-        let earlier_mode = journal.kept.pull_mode;
+        let earlier_kept = journal.kept.clone();
         // A containerd that is down has no CRI to lose.
         let had_cri = containerd.has_cri().await.unwrap_or(false);
         let mut this = Self {
@@ -42,7 +42,7 @@ impl<'a> Transaction<'a> {
         };
         let Err(error) = steps(&mut this).await else { return this.settle() };
         this.journal.pulls.config = earlier_sharing;
-        this.journal.kept.pull_mode = earlier_mode;
+        this.journal.kept = earlier_kept;
         if !this.journal.is_pending(Reader::Containerd) && !this.has_kubelet {
             return Err(error);
         }

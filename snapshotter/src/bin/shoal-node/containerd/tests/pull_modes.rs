@@ -149,6 +149,19 @@ fn chosen_overlayfs_is_told_from_a_replaced_section() {
 }
 
 #[test]
+fn annotations_of_a_later_installer_stay() {
+    for mut node in nodes("") {
+        node.install();
+        let name = node.containerd.config.display().to_string();
+        let key = "images']\ndisable_snapshot_annotations = false";
+        node.write(&name, &node.read(&name).replace("images']", key));
+        assert!(pull_mode::is_local(&node.follow_mode()) && pull_mode::is_local(&node.install()));
+        node.retire();
+        assert!(node.read(&name).contains(key));
+    }
+}
+
+#[test]
 fn unpack_entries_of_overlayfs_are_copied() {
     let entry = "[[plugins.'io.containerd.transfer.v1.local'.unpack_config]]\nplatform = 'linux/riscv64'\n\
                  snapshotter = 'overlayfs'\nlayer_types = ['own/type']";
