@@ -52,7 +52,9 @@ case $1 in
   stock | native)
     # With this key, CRI does not pull through the transfer service, which alone asks verifiers.
     sed -i /discard_unpacked_layers/d etc/containerd/config.toml
-    [ "$1" = stock ] || sed -Ei '/(containerd|images")\]$/a\  snapshotter = "native"' etc/containerd/config.toml
+    # That service unpacks only for overlayfs, unless it is told otherwise.
+    [ "$1" = stock ] || sed -Ei -e '/(containerd|images")\]$/a\  snapshotter = "native"' \
+      -e '/images"\]$/a\  use_local_image_pull = true' etc/containerd/config.toml
     install -D /dev/stdin opt/containerd/image-verifier/bin/names <<'E'
 #!/bin/sh
 case "$*" in *forbidden*) echo "the verifier forbids this name"; exit 1 ;; esac
