@@ -68,7 +68,9 @@ scene_kind() {
   on n1 'systemctl set-environment HTTPS_PROXY=http://127.0.0.1:9; systemctl restart containerd; systemctl unset-environment HTTPS_PROXY'
   says 'PROBLEM.*HTTPS_PROXY' on n1 'shoal-node doctor'
   # As when another installer takes CRI's section away, and leaves the plugin.
-  on n1 'cd /etc/containerd; cp config.toml /run/; sed -i "/^ *snapshotter = .nydus/s/nydus/overlayfs/; /disable_snapshot_annotations/d" config.toml
+  on n1 'cd /etc/containerd; cp config.toml /run/
+    awk "/^ *\[/ { is_cri = /\.cri/ } !(is_cri && /snapshotter = .nydus|disable_snapshot_annotations/)" /run/config.toml >config.toml
+    cmp -s config.toml /run/config.toml && exit 1
     systemctl restart containerd'
   await is_healthy n1
   on n1 'cp /run/config.toml /etc/containerd/'
