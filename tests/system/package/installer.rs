@@ -6,7 +6,7 @@ use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
 
 use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::ensure_fails;
-use super::testbed::{APP, COUNT_STARTS, Testbed, replace_containerd, take_starts};
+use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, replace_containerd, take_starts};
 
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/nydus/config.toml; ls /var/lib";
 
@@ -28,6 +28,7 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
     node.sh(COUNT_STARTS)?;
     refuses_other_products(node).await?;
+    keeps_images_on_adopted_base(node).await?;
     waits_and_restarts_once(node).await?;
     retries_after_fallback(node).with_context(|| node.sh("journalctl -u shoal-fallback").unwrap_or_default())?;
     let said = node.sh(": >starts; shoal-node retire --wait; cmp first.toml /etc/containerd/config.toml")?;
@@ -63,14 +64,34 @@ async fn refuses_other_products(node: &Machine) -> Result<()> {
 
     configure(node, OTHER_SNAPSHOTTER)?;
     let image = format!("{APP}:2");
-    let sweep = "ctr -n k8s.io leases create --id sweep; ctr -n k8s.io leases rm --sync sweep";
     node.cri().await?.pull(&image).await?;
-    node.sh(sweep)?;
+    node.sh(SWEEP)?;
     ensure_refused(node, "", "snapshotter.enabled=false")?;
     ensure_refused(node, "--take-over", "ctr -n k8s.io content fetch IMAGE")?;
-    node.sh(&format!("ctr -n k8s.io content fetch {image}; {sweep}; shoal-node install --take-over"))?;
+    node.sh(&format!("ctr -n k8s.io content fetch {image}; {SWEEP}; shoal-node install --take-over"))?;
     ensure!(node.cri().await?.run("taken", &image, &["/bin/true"]).await?.code == 0);
-    node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml; shoal-*/install.sh").map(drop)
+    node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml").map(drop)
+}
+
+/// The base of these images exists only in overlayfs, and its own image is gone.
+async fn keeps_images_on_adopted_base(node: &Machine) -> Result<()> {
+    let wipe = "systemctl stop containerd; rm -r /var/lib/containerd/*; shoal-*/install.sh";
+    node.sh(wipe)?;
+    configure(node, &OTHER_SNAPSHOTTER.replace("native", "overlayfs"))?;
+    let [base, first, second] = [1, 2, 3].map(|tag| format!("{APP}:{tag}"));
+    node.cri().await?.pull(&base).await?;
+    node.sh(&format!("{SWEEP}; shoal-node install"))?;
+    let cri = node.cri().await?;
+    cri.pull(&first).await?;
+    cri.pull(&second).await?;
+    cri.remove_image(&base).await?;
+    for (step, image) in [("shoal-node retire --wait", &first), ("shoal-*/install.sh; shoal-node install", &second)] {
+        node.sh(&format!("{SWEEP}; {step}; {SWEEP}"))?;
+        let cri = node.cri().await?;
+        ensure!(cri.run("kept", image, &["/bin/true"]).await.context(step)?.code == 0);
+        cri.remove_image(image).await?;
+    }
+    node.sh(&format!("shoal-node retire --wait; {wipe}")).map(drop)
 }
 
 async fn waits_and_restarts_once(node: &Machine) -> Result<()> {

@@ -19,7 +19,7 @@ use toml::{Table, Value};
 use self::table::{Fate, Profile, ROWS, Row, Section, Version};
 use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::ensure_fails;
-use super::testbed::{APP, COUNT_STARTS, Testbed, replace_containerd, take_starts};
+use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, replace_containerd, take_starts};
 
 /// No server has this name, so these images come only through the configured hosts. The first has ten layers, the second a large one.
 const MANY: &str = "site.example/many:1";
@@ -195,7 +195,7 @@ impl Node<'_> {
         for image in [MANY, LARGE, LAZY, &forbidden] {
             cri.remove_image(image).await?;
         }
-        self.machine.sh("ctr -n k8s.io leases create --id sweep; ctr -n k8s.io leases rm --sync sweep")?;
+        self.machine.sh(SWEEP)?;
         Ok(seen)
     }
 

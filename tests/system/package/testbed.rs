@@ -101,6 +101,9 @@ pub(super) fn replace_containerd(node: &Machine, containerd: Option<&PathBuf>) -
     Ok(())
 }
 
+/// Runs containerd's garbage collection.
+pub(super) const SWEEP: &str = "ctr -n k8s.io leases create --id sweep; ctr -n k8s.io leases rm --sync sweep";
+
 /// Makes the node count containerd's starts for [`take_starts`], and allow any number of them.
 pub(super) const COUNT_STARTS: &str = r#"
 mkdir -p /etc/systemd/system/containerd.service.d

@@ -13,9 +13,9 @@ use containerd_snapshots::api::types::Mount;
 use nydus_snapshotter::layout::Layout;
 use tonic::Code;
 
-use crate::client::{self, Client};
+use crate::client::{self, Client, Labels};
 use crate::containerd::Containerd;
-use crate::images::{self, SNAPSHOT_REF};
+use crate::images::{self, BASE, SNAPSHOT_REF};
 use crate::journal::Lock;
 use crate::pulls::folders;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
@@ -109,8 +109,15 @@ pub(crate) async fn collect_unknown(client: &Client, root: &Path) -> Result<()> 
 
 async fn namespace(client: &Client) -> Result<usize> {
     let (own_label, their_label) = (format!("{SNAPSHOT_REF}{NYDUS}"), format!("{SNAPSHOT_REF}{OVERLAYFS}"));
-    let mut blobs = client.blobs().await?;
-    blobs.retain(|_, labels| labels.contains_key(&their_label) && !labels.contains_key(&own_label));
+    let blobs = client.blobs().await?;
+    // After a retirement, an image may have only its base in overlayfs.
+    let pending = |labels: &Labels| {
+        ["", BASE]
+            .into_iter()
+            .find(|end| labels.contains_key(&format!("{their_label}{end}")))
+            .filter(|end| !labels.contains_key(&format!("{own_label}{end}")))
+    };
+    let blobs = Vec::from_iter(blobs.iter().filter_map(|(config, labels)| Some((config, labels, pending(labels)?))));
     if blobs.is_empty() {
         // A killed run may have left its lease.
         return client.release().await.map(|()| 0);
@@ -119,8 +126,8 @@ async fn namespace(client: &Client) -> Result<usize> {
     let (theirs, mut ours) = (client.snapshots(OVERLAYFS).await?, client.snapshots(NYDUS).await?);
     let mut count = 0;
     let adopt = async {
-        for (index, (config, labels)) in blobs.iter().enumerate() {
-            let top = &labels[&their_label];
+        for (index, (config, labels, end)) in blobs.iter().enumerate() {
+            let top = &labels[&format!("{their_label}{end}")];
             // The view also keeps the layers, should the image be removed meanwhile.
             let view = leased.create("View", OVERLAYFS, &format!("shoal-adopt-{index}"), top).await;
             let Some(view) = client::found(view)? else { continue };
@@ -133,7 +140,7 @@ async fn namespace(client: &Client) -> Result<usize> {
                     count += 1;
                 }
             }
-            client.label(config, &own_label, top).await?;
+            client.label(config, &format!("{own_label}{end}"), top).await?;
         }
         Ok(())
     };

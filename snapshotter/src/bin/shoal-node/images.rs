@@ -2,25 +2,49 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use anyhow::Result;
-use nydus_registry::image::{Descriptor, Manifest};
+use anyhow::{Context, Result};
+use nydus_rafs::Algorithm;
+use nydus_registry::image::{Configuration, Descriptor, Manifest};
 
 use crate::client::{Client, Labels};
 use crate::settings::NYDUS;
 
 /// With a snapshotter's name appended: the label that keeps a snapshot alive. An image's configuration names its top layer in it.
 pub(crate) const SNAPSHOT_REF: &str = "containerd.io/gc.ref.snapshot.";
+/// Ends such a label if the snapshot has only the lower layers of the image.
+pub(crate) const BASE: &str = "/base";
 
 /// The advice for stranded images. It removes none, because a pinned or imported image may be in no registry.
 pub(crate) const RESTORE_LAYERS: &str = "get the layers of each image back with `ctr -n k8s.io content fetch IMAGE`, or with \
                                          `ctr -n k8s.io images import FILE` if no registry has it";
 
 /// An image that a snapshotter neither has nor can unpack. kubelet takes it for present, and never pulls it again.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Stranded {
     pub(crate) name: String,
     /// The snapshotters that have it.
     pub(crate) holders: BTreeSet<String>,
+    /// For each configuration, how many of the lowest layers would have to be unpacked already.
+    gaps: Vec<(String, usize)>,
+}
+
+impl Stranded {
+    /// Returns whether `snapshotter` has unpacked the missing layers for another image, and makes containerd keep them for this one.
+    pub(crate) async fn hold_base(&self, client: &Client, snapshotter: &str) -> Result<bool> {
+        for (config, count) in &self.gaps {
+            let Some(bytes) = client.read(config).await? else { continue };
+            let parsed: Configuration = serde_json::from_slice(&bytes)
+                .with_context(|| format!("reading the configuration of {}", self.name))?;
+            let link =
+                |below, layer| format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {layer}").as_bytes()));
+            let Some(base) = parsed.rootfs.diff_ids.into_iter().take(*count).reduce(link) else { continue };
+            if client.snapshot(snapshotter, &base).await?.is_some() {
+                client.label(config, &format!("{SNAPSHOT_REF}{snapshotter}{BASE}"), &base).await?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Lists the images of the client's namespace that were unpacked, but cannot run on `snapshotter`.
@@ -31,22 +55,21 @@ pub(crate) async fn stranded(client: &Client, snapshotter: &str) -> Result<Vec<S
     for image in images {
         let Some(target) = image.target else { continue };
         if !verdicts.contains_key(&target.digest) {
-            verdicts.insert(target.digest.clone(), holders(client, &blobs, &target.digest, snapshotter).await?);
+            verdicts.insert(target.digest.clone(), judge(client, &blobs, &target.digest, snapshotter).await?);
         }
-        let holders = verdicts[&target.digest].clone();
-        stranded.extend((!holders.is_empty()).then_some(Stranded { name: image.name, holders }));
+        let verdict: &Stranded = &verdicts[&target.digest];
+        if !verdict.holders.is_empty() {
+            stranded.push(Stranded { name: image.name, ..verdict.clone() });
+        }
     }
     Ok(stranded)
 }
 
-/// Returns the snapshotters that have an image; none if `snapshotter` can run it.
-async fn holders(
-    client: &Client,
-    blobs: &HashMap<String, Labels>,
-    target: &str,
-    snapshotter: &str,
-) -> Result<BTreeSet<String>> {
-    let (mut waiting, mut seen, mut holders) = (vec![target.to_owned()], HashSet::new(), BTreeSet::new());
+/// The result has no name, and no holder if `snapshotter` can run the image.
+async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, snapshotter: &str) -> Result<Stranded> {
+    let mut waiting = vec![target.to_owned()];
+    let mut seen = HashSet::new();
+    let mut verdict = Stranded::default();
     while let Some(digest) = waiting.pop() {
         if !blobs.contains_key(&digest) || !seen.insert(digest.clone()) {
             continue;
@@ -55,17 +78,22 @@ async fn holders(
         let manifest = client.read(&digest).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let Some(Manifest { manifests, config, layers }) = manifest else { continue };
         waiting.extend(manifests.into_iter().map(|child| child.digest));
-        let labels = config.and_then(|config| blobs.get(&config.digest)).into_iter().flat_map(Labels::keys);
-        let own: Vec<&str> = labels.filter_map(|key| key.strip_prefix(SNAPSHOT_REF)).collect();
+        let Some(config) = config else { continue };
+        let labels = blobs.get(&config.digest).into_iter().flat_map(Labels::keys);
+        let own: Vec<&str> =
+            labels.filter_map(|key| key.strip_prefix(SNAPSHOT_REF)).filter(|name| !name.ends_with(BASE)).collect();
         let is_usable = |layer: &Descriptor| {
             blobs.contains_key(&layer.digest) && (snapshotter == NYDUS || !layer.media_type.contains(NYDUS))
         };
         if own.contains(&snapshotter) || (!own.is_empty() && layers.iter().all(is_usable)) {
-            return Ok(BTreeSet::new());
+            return Ok(Stranded::default());
         }
-        holders.extend(own.into_iter().map(str::to_owned));
+        if let Some(last) = layers.iter().rposition(|layer| !is_usable(layer)).filter(|_| !own.is_empty()) {
+            verdict.gaps.push((config.digest, last + 1));
+        }
+        verdict.holders.extend(own.into_iter().map(str::to_owned));
     }
-    Ok(holders)
+    Ok(verdict)
 }
 
 /// Names a few images, without CRI's aliases by digest.

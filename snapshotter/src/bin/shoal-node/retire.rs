@@ -211,11 +211,14 @@ async fn step_back(
 /// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep their files.
 async fn remove_stranded(containerd: &Containerd) -> Result<()> {
     let (client, dump) = (containerd.client(), containerd.dump()?);
-    let mut stranded =
-        images::stranded(&client, dump.cri_snapshotter().filter(|name| !name.is_empty()).unwrap_or(OVERLAYFS)).await?;
-    stranded.retain(|image| image.holders.iter().all(|holder| holder == NYDUS));
-    for image in &stranded {
-        client.remove_image(&image.name).await?;
+    let next = dump.cri_snapshotter().filter(|name| !name.is_empty()).unwrap_or(OVERLAYFS);
+    let mut stranded = Vec::new();
+    for image in images::stranded(&client, next).await? {
+        // containerd has not downloaded the base of an image if that was adopted.
+        if image.holders.iter().all(|holder| holder == NYDUS) && !image.hold_base(&client, next).await? {
+            client.remove_image(&image.name).await?;
+            stranded.push(image);
+        }
     }
     if !stranded.is_empty() {
         say!("removed the images that need Shoal: {}", images::summary(&stranded));
