@@ -28,8 +28,19 @@ has() { command -v "$1" >/dev/null; }
 
 delete_listed() { (cd $prefix && xargs -r rm -f); }
 
+# Nydus, which Kata also brings, has the same names and the same socket.
+refuse_other_nydus() {
+  advice="remove it first, as $PWD/share/doc/shoal/docs/guides/migrate.md says"
+  ! grep -qs 'run/containerd-nydus/containerd-nydus-grpc.sock$' /proc/net/unix || fail "another nydus snapshotter is running: $advice"
+  for file in bin/containerd-nydus-grpc bin/nydusd; do
+    [ ! -e $prefix/$file ] || [ "$(sha256sum <$file)" = "$(sha256sum <$prefix/$file)" ] || fail "$prefix/$file is of another installation: $advice"
+  done
+}
+
 install_files() {
+  [ -d $prefix/lib/shoal ] || refuse_other_nydus
   bin/nydusd --version >/dev/null || fail "the programs do not run on this machine"
+  mkdir -p $prefix/lib/shoal
   files=$(find bin lib share -type f)
   for file in $files; do
     mode=644

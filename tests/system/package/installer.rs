@@ -25,7 +25,9 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     let node = &testbed.nodes[0];
     replace_containerd(node, custom_binaries().last())?;
     deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
-    node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
+    node.sh("tar -xzf shoal-*.tar.gz")?;
+    package_refuses_other_nydus(node)?;
+    node.sh("shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
     node.sh(COUNT_STARTS)?;
     refuses_other_products(node).await?;
     keeps_images_on_adopted_base(node).await?;
@@ -51,6 +53,16 @@ fn ensure_refused(node: &Machine, flags: &str, message: &str) -> Result<()> {
     ensure_fails(node, &format!("shoal-node install {flags}"), message)?;
     ensure!(take_starts(node)? == 0 && node.sh(FILES)? == files, "{message}");
     Ok(())
+}
+
+fn package_refuses_other_nydus(node: &Machine) -> Result<()> {
+    node.sh(
+        "systemd-run --unit other --socket-property ListenStream=/run/containerd-nydus/containerd-nydus-grpc.sock true",
+    )?;
+    ensure_fails(node, "shoal-*/install.sh", "another nydus snapshotter is running")?;
+    node.sh("systemctl stop other.socket; echo other >/usr/local/bin/nydusd")?;
+    ensure_fails(node, "shoal-*/install.sh", "nydusd is of another installation")?;
+    node.sh("grep -x other /usr/local/bin/nydusd; rm /usr/local/bin/nydusd; test ! -e /etc/nydus").map(drop)
 }
 
 async fn refuses_other_products(node: &Machine) -> Result<()> {
