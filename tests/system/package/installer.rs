@@ -112,7 +112,9 @@ async fn waits_and_restarts_once(node: &Machine) -> Result<()> {
     let cri = node.cri().await?;
     cri.pull(&image).await?;
     let starting = cri.create("starting", &image, &["/bin/sleep", "86400"]).await?;
-    node.sh("shoal-node mirror --all --no-containerd; systemd-run --unit install shoal-node install")?;
+    node.sh("shoal-node mirror --all --no-containerd")?;
+    ensure_fails(node, "shoal-node doctor", "pulls past the mirror")?;
+    node.sh("systemd-run --unit install shoal-node install")?;
     node.until("journalctl -u install | grep 'for containers that are starting'")?;
     ensure!(take_starts(node)? == 0, "the restart has not waited");
     cri.launch(&starting).await?;

@@ -88,6 +88,20 @@ fn has_enabled_annotations(containerd: &Containerd, journal: &Journal) -> Result
     Ok(false)
 }
 
+/// Whether a file has selected the snapshotter before `shoal-node` edited it.
+fn is_configured_by_hand(containerd: &Containerd, journal: &Journal) -> Result<bool> {
+    for path in containerd.files()? {
+        let original = match journal.history(Reader::Containerd, &path) {
+            Some(history) => Document::parse(history.original.as_deref().unwrap_or_default())?,
+            None => containerd.load(&path)?.1,
+        };
+        if Dump(original).stage() == Stage::Selected {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Image verifiers that the pulls of pods pass by.
 #[derive(Debug)]
 pub(crate) struct Idle {
@@ -109,8 +123,8 @@ pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Jou
              and run `shoal-node install`",
         ),
         PullMode::Local => match &operators_causes(containerd, dump, journal)?[..] {
-            [NO_ANNOTATIONS] => Some(
-                "make CRI's config_path one directory, remove disable_snapshot_annotations = false, and restart containerd",
+            [NO_ANNOTATIONS] if is_configured_by_hand(containerd, journal)? => Some(
+                "check that CRI's config_path is one directory, remove disable_snapshot_annotations = false, and restart containerd",
             ),
             causes => {
                 what += &format!(", as it would without Shoal ({})", causes.join(", "));

@@ -16,6 +16,7 @@ use crate::journal::{self, Journal, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::{self, ProviderPaths};
 use crate::pull_mode::{self, Idle};
+use crate::pulls::config_path;
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::{Node, adopt, caveats, images, proxy, service};
 
@@ -39,12 +40,22 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         found.problem(what, fix);
     }
     let dump = found.check(containerd.dump(), "correct that file, or containerd will not start again")?;
+    let lacks_plugin = dump.stage() == Stage::Absent || dump.other_plugin(&[&config.address]).is_some();
+    if lacks_plugin && journal.kept.pulls.is_some() && !journal.kept.has_snapshotter {
+        found.note("it uses only the mirror");
+        if config_path::is_missing(&dump) {
+            found.problem("CRI reads no hosts.toml, and so pulls past the mirror", "repeat `shoal-node mirror`");
+        }
+        return verifiers(found, &containerd, &dump, &journal);
+    }
     let missing = dump.missing(&config.address, Stage::Selected);
     if !missing.is_empty() {
         found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
     }
-    let checked = other_settings(found, &containerd, &dump, &journal, config);
-    found.check(checked, "correct that, and run this command again");
+    verifiers(found, &containerd, &dump, &journal);
+    for caveat in found.check(caveats::list(&containerd, &dump, &dump, config), "correct that setting")? {
+        found.note(caveat);
+    }
     let running = containerd.running_stage(&config.root).await.context("it does not answer");
     let unit = containerd.service.own_unit("containerd").unwrap_or("containerd").trim_end_matches(".service");
     let running = found.check(running, format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"))?;
@@ -63,22 +74,15 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     Some(())
 }
 
-fn other_settings(
-    found: &mut Findings,
-    containerd: &Containerd,
-    dump: &Dump,
-    journal: &Journal,
-    config: &Config,
-) -> Result<()> {
-    for caveat in caveats::list(containerd, dump, dump, config)? {
-        found.note(caveat);
-    }
-    match pull_mode::idle_verifiers(containerd, dump, journal)? {
+fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Option<()> {
+    match found
+        .check(pull_mode::idle_verifiers(containerd, dump, journal), "correct that, and run this command again")?
+    {
         Some(Idle { what, fix: Some(fix) }) => found.problem(what, fix),
         Some(Idle { what, fix: None }) => found.note(what),
         None => {}
     }
-    Ok(())
+    Some(())
 }
 
 async fn layers(found: &mut Findings, client: &Client, config: &Config, running: Stage) -> Result<()> {

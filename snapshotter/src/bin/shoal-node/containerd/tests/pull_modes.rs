@@ -59,8 +59,16 @@ fn local_pulls_stay_local() {
         for mut node in nodes(keys) {
             assert!(pull_mode::is_local(&node.install()), "{keys}");
             assert_eq!(node.plan(Stage::Selected).changes, [], "{keys}");
-            assert_eq!(node.verifier_fix().is_some(), keys.contains("annotations"), "{keys}");
+            assert_eq!(node.verifier_fix(), None, "{keys}");
         }
+    }
+}
+
+#[test]
+fn key_that_was_set_by_hand_stays_and_is_reported() {
+    for mut node in nodes("snapshotter = 'nydus'\ndisable_snapshot_annotations = false") {
+        assert!(pull_mode::is_local(&node.install()));
+        assert!(node.verifier_fix().is_some_and(|fix| fix.contains("remove disable_snapshot_annotations")));
     }
 }
 
