@@ -37,7 +37,14 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     ensure!(take_starts(node)? == 1, "{said}");
     let said = node.sh("shoal-*/install.sh; shoal-node install")?;
     ensure!(take_starts(node)? == 1, "{said}");
-    Ok(())
+    follows_a_moved_containerd(node)
+}
+
+fn follows_a_moved_containerd(node: &Machine) -> Result<()> {
+    node.sh("mkdir v1; mv /usr/bin/containerd v1/; ln -s /srv/v1/containerd /usr/bin/; systemctl restart containerd; shoal-node install")?;
+    node.sh("mv v1 v2; ln -sf /srv/v2/containerd /usr/bin/")?;
+    configure(node, ":")?;
+    node.sh("grep proxy_plugins.nydus /etc/containerd/config.toml").map(drop)
 }
 
 /// Restarts containerd with its first file and the output of `more`.

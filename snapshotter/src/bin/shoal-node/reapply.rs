@@ -76,7 +76,14 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
 }
 
 async fn containerd(journal: &mut Journal) -> Result<()> {
-    let Some(service) = journal.kept.containerd.clone() else { return Ok(()) };
+    let Some(mut service) = journal.kept.containerd.clone() else { return Ok(()) };
+    // An upgrade may have pointed the unit, or a link in its command, to another program than the one that ran last.
+    if let Some(next) = service.unit.as_deref().map(Service::of_unit).transpose()?.flatten()
+        && next.program.ends_with("containerd")
+    {
+        service.program = next.program;
+        journal.kept.containerd = Some(service.clone());
+    }
     let checked = fallback::check(journal, &service).await;
     let (layout, config) = Layout::find(&service)?;
     let edited = match layout {
