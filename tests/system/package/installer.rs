@@ -6,7 +6,7 @@ use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
 
 use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::ensure_fails;
-use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, replace_containerd, take_starts};
+use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, convert, replace_containerd, take_starts};
 
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/nydus/config.toml; ls /var/lib";
 
@@ -37,7 +37,26 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     ensure!(take_starts(node)? == 1, "{said}");
     let said = node.sh("shoal-*/install.sh; shoal-node install")?;
     ensure!(take_starts(node)? == 1, "{said}");
+    follows_other_versions(node).await?;
     follows_a_moved_containerd(node)
+}
+
+/// Goes from the last of `SHOAL_CONTAINERD` down to the first, and up again.
+async fn follows_other_versions(node: &Machine) -> Result<()> {
+    convert(node, 3)?;
+    node.sh("mkdir -p /opt/containerd/image-verifier/bin; ln -s /bin/true /opt/containerd/image-verifier/bin/")?;
+    let image = format!("{APP}:3-nydus");
+    let all = custom_binaries();
+    for containerd in all.iter().rev().skip(1).chain(all.last()) {
+        replace_containerd(node, Some(containerd))?;
+        node.sh("systemctl restart containerd")?;
+        let cri = node.cri().await?;
+        cri.pull(&image).await.with_context(|| containerd.display().to_string())?;
+        cri.remove_image(&image).await?;
+        let report = node.sh(&format!("{SWEEP}; shoal-node doctor || true"))?;
+        ensure!(report.contains("ok       containerd") && !report.contains("are idle"), "{containerd:?}: {report}");
+    }
+    Ok(())
 }
 
 fn follows_a_moved_containerd(node: &Machine) -> Result<()> {

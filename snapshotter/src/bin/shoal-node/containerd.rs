@@ -29,6 +29,7 @@ use crate::{Node, http, starts};
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The start of a new file. Every containerd from 1.6 on reads this version.
 const EMPTY: &str = "version = 2\n";
+const KNOWS_EROFS_IMAGES: (u32, u32) = (2, 3);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Containerd {
@@ -235,7 +236,7 @@ impl Containerd {
             address: &snapshotter.address,
             root: &snapshotter.root,
             remap_ids: service::kernel()? >= (5, 19),
-            keeps_erofs: self.version >= (2, 3) && has_mkfs,
+            keeps_erofs: self.version >= KNOWS_EROFS_IMAGES && has_mkfs,
         };
         self.edit(drop_ins::SNAPSHOTTER, |files| {
             if lacks_settings {
@@ -243,6 +244,16 @@ impl Containerd {
             }
             if sets_mode {
                 settings::set_annotations(files, self.version.0, mode)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the changes that take out what Shoal has written for a newer containerd. After a downgrade, CRI would not start with that.
+    pub(crate) fn unknown_settings(&self) -> Result<Vec<Change>> {
+        self.edit(drop_ins::SNAPSHOTTER, |files| {
+            if self.version < KNOWS_EROFS_IMAGES {
+                files.iter_mut().for_each(settings::remove_erofs_unpacker);
             }
             Ok(())
         })

@@ -102,7 +102,7 @@ pub(crate) fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, d
     }
     match dump.stage() {
         Stage::Absent => Ok(true),
-        Stage::Registered if journal.kept.pull_mode == Some(PullMode::Transfer) => {
+        Stage::Registered if journal.kept.pull_mode == Some(PullMode::Transfer) && containerd.version.0 > 1 => {
             has_lost_section(containerd, journal)
         }
         Stage::Registered => Ok(dump.cri_switch(NO_ANNOTATIONS) == Some(true)),
@@ -141,6 +141,10 @@ fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
 
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
+    let outdated = containerd.unknown_settings()?;
+    if !outdated.is_empty() {
+        write(&containerd, journal, |journal| journal.apply(Reader::Containerd, &outdated))?;
+    }
     let dump = containerd.dump()?;
     let is_lost = has_lost_snapshotter(&containerd, journal, &dump)?;
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {

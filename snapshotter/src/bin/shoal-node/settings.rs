@@ -207,6 +207,24 @@ fn unpacker(entry: &dyn TableLike) -> &str {
     entry.get("snapshotter").and_then(Item::as_str).unwrap_or_default()
 }
 
+fn is_for_erofs(entry: &dyn TableLike) -> bool {
+    entry.get("platform").and_then(Item::as_str) == Some(EROFS_PLATFORM)
+}
+
+pub(crate) fn remove_erofs_unpacker(file: &mut Document) {
+    retain_unpackers(file, |entry| !is_for_erofs(entry));
+}
+
+fn retain_unpackers(file: &mut Document, keep: impl Fn(&dyn TableLike) -> bool) {
+    match file.get_mut(UNPACK) {
+        Some(Item::ArrayOfTables(list)) => list.retain(|entry| keep(entry)),
+        Some(Item::Value(Value::Array(list))) => {
+            list.retain(|entry| entry.as_inline_table().is_none_or(|entry| keep(entry)));
+        }
+        _ => {}
+    }
+}
+
 /// Whether an entry only repeats one of containerd's default list.
 fn is_default_unpacker(entry: &dyn TableLike) -> bool {
     // A dump lists the other keys too.
@@ -215,8 +233,7 @@ fn is_default_unpacker(entry: &dyn TableLike) -> bool {
             && item.as_bool() != Some(false)
             && item.as_array().is_none_or(|list| !list.is_empty())
     };
-    entry.get("platform").and_then(Item::as_str) == Some(EROFS_PLATFORM)
-        || (unpacker(entry) == OVERLAYFS && entry.iter().filter(is_set).count() == 2)
+    is_for_erofs(entry) || (unpacker(entry) == OVERLAYFS && entry.iter().filter(is_set).count() == 2)
 }
 
 /// Returns the snapshotters for which the transfer service unpacks.
@@ -242,14 +259,7 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
         file.prune(section, before);
     }
     if unpackers(file).contains(&NYDUS) {
-        let is_other = |entry: &dyn TableLike| unpacker(entry) != NYDUS;
-        match file.get_mut(UNPACK) {
-            Some(Item::ArrayOfTables(list)) => list.retain(|entry| is_other(entry)),
-            Some(Item::Value(Value::Array(list))) => {
-                list.retain(|entry| entry.as_inline_table().is_none_or(|entry| is_other(entry)));
-            }
-            _ => {}
-        }
+        retain_unpackers(file, |entry| unpacker(entry) != NYDUS);
         let before = Some(original).filter(|file| !unpackers(file).contains(&NYDUS));
         let is_default = matches!(unpackers(file)[..], [OVERLAYFS] | [OVERLAYFS, "erofs"])
             && unpack_entries(file).all(is_default_unpacker);
