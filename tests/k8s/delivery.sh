@@ -28,6 +28,7 @@ scene_rendered() {
   kubectl -n shoal delete pod -l app.kubernetes.io/component=mirror --field-selector spec.nodeName=n1
   rolled_out; await is_one_cluster
   same "$key" "$(key_in shoal-mirror-key)"
+  says "cluster.key: $(printf %s "$key" | base64 -w0)" rendered --dry-run=server --take-ownership
   for right in create:secrets list:secrets get:secret/other delete:secret/shoal-mirror-key; do
     says '^no$' kubectl -n shoal auth can-i "${right%:*}" "${right#*:}" --as system:serviceaccount:shoal:shoal-mirror
   done

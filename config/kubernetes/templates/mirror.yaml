@@ -24,7 +24,9 @@ metadata:
 ---
 {{- end }}
 {{- else if not .Values.mirror.existingSecret }}
-{{- $key := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
+{{- /* Helm may be taking over from a rendered chart. */}}
+{{- $first := lookup "v1" "Secret" .Release.Namespace (print $name "-key") | dig "data" "cluster.key" (randBytes 32 | sha256sum | b64enc) }}
+{{- $key := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "cluster.key" $first }}
 {{- $_ := set $annotations "checksum/key" (sha256sum $key) }}
 apiVersion: v1
 kind: Secret
