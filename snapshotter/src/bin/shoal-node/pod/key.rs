@@ -14,7 +14,8 @@ const FIELD: &str = "cluster.key";
 
 /// Returns the key in the Secret `MIRRORS-key`, and fills that if it is empty. Of pods that try at once, the API server lets one succeed.
 pub(super) async fn obtain(client: Client, mirrors: &str) -> Result<Vec<u8>> {
-    let (secrets, name) = (Api::<Secret>::default_namespaced(client.clone()), format!("{mirrors}-key"));
+    let secrets = Api::<Secret>::default_namespaced(client.clone());
+    let name = format!("{mirrors}-key");
     loop {
         let secret = secrets.get(&name).await.with_context(|| format!("reading Secret {name}"))?;
         let unchanged = json!({"resourceVersion": secret.metadata.resource_version});
