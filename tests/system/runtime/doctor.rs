@@ -341,7 +341,7 @@ async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
     run(Command::new(bin("shoal-node")?).arg("adopt").arg("--containerd").arg(&node.containerd.socket))?;
     ensure!(!doctor(node, None)?.contains("PROBLEM"));
     pull_and_discard(node, "native").await?;
-    ensure_found(&doctor(node, None)?, "containerd", "app:native", "crictl rmi")?;
+    ensure_found(&doctor(node, None)?, "containerd", "app:native", "content fetch")?;
 
     let overlayfs = node.dir.join("ctd/root/io.containerd.snapshotter.v1.overlayfs/snapshots");
     fs::rename(&overlayfs, overlayfs.with_extension("moved"))?;
