@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::keychain::Keychain;
 use crate::auth::search::Search;
+use crate::blocking;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::repositories::Repositories;
@@ -296,7 +297,7 @@ impl Daemons {
     /// Unmounts images whose bootstrap snapshot is gone.
     pub async fn release_orphans(&self) {
         let meta = self.inner.meta.clone();
-        let found = tokio::task::spawn_blocking(move || -> Result<Vec<u64>, SnapshotError> {
+        let found = blocking::spawn(move || -> Result<Vec<u64>, SnapshotError> {
             let mut orphans = Vec::new();
             for instance in meta.instances()? {
                 if meta.by_id(instance.id)?.is_none() {

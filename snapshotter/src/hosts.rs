@@ -27,6 +27,7 @@ pub use local_pulls::local_pull_causes;
 pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
 
+use crate::blocking;
 use crate::daemons::template;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
@@ -139,7 +140,7 @@ impl Watcher {
     /// Returns once all that containerd may have read by now is in force.
     pub(crate) async fn refresh(self: &Arc<Self>) {
         let this = self.clone();
-        match tokio::task::spawn_blocking(move || this.update()).await {
+        match blocking::spawn(move || this.update()).await {
             Ok(true) => self.tell_mirror().await,
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot read the hosts of registries"),

@@ -14,6 +14,7 @@
 
 pub mod api;
 pub mod auth;
+mod blocking;
 pub mod cli;
 mod compat;
 pub mod config;

@@ -21,6 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 
 use crate::auth::keychain::Keychain;
+use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels;
 use crate::meta::{Kind, Location, Meta, Record, Repository, Sharers};
@@ -397,9 +398,7 @@ impl Repositories {
         work: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let meta = self.meta.clone();
-        tokio::task::spawn_blocking(move || work(&meta))
-            .await
-            .map_err(|error| SnapshotError::Task(error.to_string()))?
+        blocking::spawn(move || work(&meta)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 

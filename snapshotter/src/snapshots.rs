@@ -31,6 +31,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::blocking;
 use crate::daemons::{Daemons, Lower};
 use crate::hosts::{Runtime, Watcher};
 use crate::labels::{self, Content, IdMap, Labels, Layer};
@@ -440,7 +441,7 @@ impl Snapshots {
 
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
         let inner = self.inner.clone();
-        let task = tokio::task::spawn_blocking(move || work(&inner));
+        let task = blocking::spawn(move || work(&inner));
         task.await.map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }

@@ -11,6 +11,7 @@ use prost::Message;
 use prost::encoding::{self, DecodeContext, WireType};
 
 use super::system_api::Sources;
+use crate::blocking;
 use crate::labels;
 use crate::repositories::chain_id;
 use crate::snapshots::{Snapshots, downloaded_usage};
@@ -63,7 +64,7 @@ impl ImageSizes {
 
     async fn measure(&self) -> Result<Table, SnapshotError> {
         let (layers, sources) = (self.sources.daemons.repositories().layers().await, self.sources.clone());
-        let parts = tokio::task::spawn_blocking(move || parts(&sources, layers)).await;
+        let parts = blocking::spawn(move || parts(&sources, layers)).await;
         let (images, mut sizes) = parts.map_err(|error| SnapshotError::Task(error.to_string()))??;
         let mut users: HashMap<&Part, u64> = HashMap::new();
         images.values().flatten().for_each(|part| *users.entry(part).or_default() += 1);

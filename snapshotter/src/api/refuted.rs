@@ -10,6 +10,7 @@ use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, S
 
 use super::images;
 use super::system_api::Sources;
+use crate::blocking;
 use crate::kubernetes::events;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
 /// Returns the refuted images with their containers.
 async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyhow::Result<Vec<(String, Vec<String>)>> {
     let meta = sources.meta.clone();
-    let instances = tokio::task::spawn_blocking(move || meta.instances()).await??;
+    let instances = blocking::spawn(move || meta.instances()).await??;
     let names = instances.iter().filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
     let is_local = |host: &str| ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|local| host.starts_with(local));
     let is_made = |name: &Reference| {
@@ -79,7 +80,7 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
         return Ok(Vec::new());
     }
     let (names, sources) = (sources.daemons.repositories().names().await, sources.clone());
-    let images = tokio::task::spawn_blocking(move || images::list(&sources, names)).await??.images;
+    let images = blocking::spawn(move || images::list(&sources, names)).await??.images;
     let refuted = images.into_iter().filter(|image| !image.blobs.is_disjoint(&layers));
     Ok(refuted.map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers)).collect())
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::api::images;
 use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
+use crate::blocking;
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::Meta;
@@ -75,7 +76,7 @@ pub(crate) fn own(sources: Sources) -> Router {
 
 async fn show_images(State(sources): State<Sources>) -> Response {
     let names = sources.daemons.repositories().names().await;
-    match tokio::task::spawn_blocking(move || images::list(&sources, names)).await {
+    match blocking::spawn(move || images::list(&sources, names)).await {
         Ok(Ok(images)) => axum::Json(images).into_response(),
         Ok(Err(error)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
@@ -166,7 +167,7 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 
 async fn show_metrics(State(sources): State<Sources>) -> Response {
     let (counters, failures) = tokio::join!(sources.daemons.cache_counters(), sources.daemons.failed_reads());
-    let text = tokio::task::spawn_blocking(move || {
+    let text = blocking::spawn(move || {
         let complete = sources.daemons.completeness(&counters).unwrap_or_else(|error| {
             tracing::warn!(error = error.full_text(), "cannot name the complete images");
             Default::default()
@@ -188,7 +189,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
 }
 
 async fn show_daemons(State(sources): State<Sources>) -> Response {
-    let list = tokio::task::spawn_blocking(move || daemons(&sources)).await;
+    let list = blocking::spawn(move || daemons(&sources)).await;
     match list {
         Ok(list) => axum::Json(list).into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

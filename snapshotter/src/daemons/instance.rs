@@ -15,6 +15,7 @@ use nydusd::api::types::{DaemonState, MountRequest};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Daemon, Inner, Owner, Scope, ServeError, sources, spawn};
+use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::daemons::template;
 use crate::meta::{Instance, Record, Stage};
@@ -72,7 +73,7 @@ impl Inner {
         let meta = self.meta.clone();
         let record = record.clone();
         let daemon = daemon.name.clone();
-        let work = tokio::task::spawn_blocking(move || -> Result<Prepared, ServeError> {
+        let work = blocking::spawn(move || -> Result<Prepared, ServeError> {
             let found = bootstrap::find(&layout.upper(image))?;
             let (mut template, labels) = if no_reference {
                 sources::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
@@ -124,7 +125,7 @@ impl Inner {
         instance.stage = Stage::Live;
         let meta = self.meta.clone();
         let (reference, blobs) = (instance.image.clone(), instance.blobs.as_ref().map_or(0, Vec::len));
-        let recorded = tokio::task::spawn_blocking(move || meta.set_instance(&instance)).await;
+        let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
         if let Err(error) = recorded.map_err(|error| ServeError::Records(error.to_string())).and_then(|done| Ok(done?))
         {
             // The snapshot was removed meanwhile, so nothing else would unmount the image.
@@ -200,7 +201,7 @@ impl Inner {
         self.rejected_credentials.lock().expect("not poisoned").remove(&image);
         self.tried_credentials.forget(image);
         let meta = self.meta.clone();
-        let forgotten = tokio::task::spawn_blocking(move || meta.forget_instance(image)).await;
+        let forgotten = blocking::spawn(move || meta.forget_instance(image)).await;
         forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
         let config = self.layout.image_config(&daemon.name, image);
         if let Some(directory) = config.parent() {
@@ -241,7 +242,7 @@ pub(super) async fn root_owner(path: PathBuf) -> Result<Owner, ServeError> {
 /// Stats the root of a mount, with a timeout.
 pub(super) async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
     let owned = path.clone();
-    let task = tokio::task::spawn_blocking(move || std::fs::metadata(&owned));
+    let task = blocking::spawn(move || std::fs::metadata(&owned));
     let dead = |why: String| ServeError::Dead { path: path.clone(), why };
     match tokio::time::timeout(STAT_TIMEOUT, task).await {
         Ok(Ok(Ok(found))) => Ok(found),

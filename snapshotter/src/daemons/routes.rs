@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::sources::RemoteSource;
 use super::{Daemons, Inner, template};
+use crate::blocking;
 use crate::labels::{self, Labels};
 use crate::meta::Record;
 
@@ -32,7 +33,7 @@ impl Daemons {
     pub(crate) async fn route_for_pull(&self, labels: &Labels, options: RouteOptions) -> Result<Route> {
         let inner = self.inner.clone();
         let labels = labels.clone();
-        tokio::task::spawn_blocking(move || inner.route(&labels, None, options)).await?
+        blocking::spawn(move || inner.route(&labels, None, options)).await?
     }
 
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
@@ -72,7 +73,7 @@ impl Daemons {
     pub(crate) async fn route(&self, record: &Record, options: RouteOptions) -> Result<Route> {
         let inner = self.inner.clone();
         let record = record.clone();
-        tokio::task::spawn_blocking(move || inner.route(&record.labels, Some(&record), options)).await?
+        blocking::spawn(move || inner.route(&record.labels, Some(&record), options)).await?
     }
 }
 
@@ -139,7 +140,7 @@ impl Inner {
 }
 
 async fn look_up<T: Send + 'static>(lookup: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(lookup).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
+    blocking::spawn(lookup).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
 }
 
 /// Tries credentials apart from nydusd and other routes, under a number that no image has.

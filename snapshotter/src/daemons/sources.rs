@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use super::{Daemons, Inner, ServeError, bootstrap};
 use crate::auth::credentials::ResolvedCredential;
 use crate::auth::search::{self, Backoff, Search};
+use crate::blocking;
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
@@ -340,9 +341,7 @@ impl Inner {
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let inner = self.clone();
-        tokio::task::spawn_blocking(move || work(&inner))
-            .await
-            .map_err(|error| SnapshotError::Task(error.to_string()))?
+        blocking::spawn(move || work(&inner)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 

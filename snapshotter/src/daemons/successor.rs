@@ -13,6 +13,7 @@ use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
 use super::{Daemon, Inner, Process, process};
+use crate::blocking;
 
 /// How often the holder is polled for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -137,7 +138,7 @@ pub(super) async fn query_holder(
     request: impl FnOnce(&HolderClient) -> std::io::Result<HolderStatus> + Send + 'static,
 ) -> Option<HolderStatus> {
     let holder = HolderClient::of(&daemon.socket);
-    match tokio::task::spawn_blocking(move || request(&holder)).await {
+    match blocking::spawn(move || request(&holder)).await {
         Ok(Ok(status)) => Some(status),
         Ok(Err(error)) => {
             tracing::debug!(daemon = daemon.name, %error, "nydus-holder unreachable");

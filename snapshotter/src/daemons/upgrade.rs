@@ -13,6 +13,7 @@ use nydusd::failover::{self, HolderClient};
 
 use super::successor::query_holder;
 use super::{Daemon, Daemons, Inner, spawn};
+use crate::blocking;
 
 impl Daemons {
     /// Replaces every running nydusd with `program`, and uses it for new daemons.
@@ -103,7 +104,7 @@ impl Inner {
             tracing::warn!(daemon = daemon.name, %error, "cannot create the directory of nydusd's log");
         }
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
-        let replaced = tokio::task::spawn_blocking(move || holder.upgrade(&program)).await;
+        let replaced = blocking::spawn(move || holder.upgrade(&program)).await;
         replaced.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if self.adopt_successor(daemon).await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
     }
@@ -112,7 +113,7 @@ impl Inner {
 /// Whether the daemon runs a different file than `program`. A wrapper script is compared by version only.
 async fn is_another_build(daemon: &Daemon, program: &Path) -> bool {
     let (Some(pid), program) = (daemon.server().await, program.to_owned()) else { return true };
-    let compared = tokio::task::spawn_blocking(move || {
+    let compared = blocking::spawn(move || {
         let mut magic = [0; 2];
         std::fs::File::open(&program)?.read_exact(&mut magic)?;
         Ok(magic != *b"#!" && !failover::runs(pid, &program)?)
@@ -153,7 +154,7 @@ impl std::fmt::Display for Version {
 async fn version(program: &Path) -> Result<Version, String> {
     const TIMEOUT: Duration = Duration::from_secs(10);
     let mut command = Command::new(program);
-    let output = tokio::task::spawn_blocking(move || input::run(command.arg("--version"), &[], TIMEOUT)).await;
+    let output = blocking::spawn(move || input::run(command.arg("--version"), &[], TIMEOUT)).await;
     let output = output.unwrap_or_else(|error| Err(error.into()));
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);

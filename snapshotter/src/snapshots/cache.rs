@@ -15,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nydusd::cache::{self, CacheError};
 use tokio::task::AbortHandle;
 
+use crate::blocking;
 use crate::labels;
 use crate::meta::{Frozen, Meta};
 use crate::status::SnapshotError;
@@ -101,7 +102,7 @@ impl Cache {
         let (cache, meta) = (self.clone(), Arc::downgrade(meta));
         let attempt = move || {
             let (cache, meta) = (cache.clone(), meta.upgrade());
-            let task = tokio::task::spawn_blocking(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
+            let task = blocking::spawn(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
             async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
         };
         let Some(open_since) = attempt().await? else { return Ok(()) };

@@ -20,11 +20,11 @@ use nydus_rafs::{BlobId, Sha256};
 use nydus_registry::registry::Reference;
 use nydus_registry::{Avoid, Route, RouteOptions, SourceError, Urgency};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
-use tokio::task::spawn_blocking;
 
 use super::estargz::TempBootstrap;
 use super::readability::ORIGINAL_LAYER;
 use super::{Inner, Result, Snapshots, plain};
+use crate::blocking;
 use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::bootstrap;
 use crate::labels::{self, Content, Labels};
@@ -116,7 +116,7 @@ impl Snapshots {
             }
             let inner = self.inner.clone();
             let record = top.clone();
-            let needed = spawn_blocking(move || inner.needed_blobs(&record)).await??;
+            let needed = blocking::spawn(move || inner.needed_blobs(&record)).await??;
             let download = |needed| self.download_blob(&route, top, needed);
             futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await?;
         }
@@ -153,7 +153,7 @@ impl Snapshots {
             fs::rename(path, directory.join(blob))?;
             File::open(&directory)?.sync_all()
         };
-        Ok(spawn_blocking(keep).await?.map_err(SnapshotError::io("creating", &kept))?)
+        Ok(blocking::spawn(keep).await?.map_err(SnapshotError::io("creating", &kept))?)
     }
 
     async fn listed_images(&self) -> Result<Arc<[ScannedImage]>> {

@@ -19,6 +19,7 @@ use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use nydusd::config::{ConfigError, Template};
 
 use crate::auth::keychain::Keychain;
+use crate::blocking;
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{Labels, Toc};
 
@@ -170,7 +171,7 @@ impl Indexer {
             None => route.read(&blob, toc_at..size - FOOTER_SIZE, Urgency::Demand).await?,
         };
         let digest = table.toc;
-        let json = tokio::task::spawn_blocking(move || estargz::toc(&member, digest)).await;
+        let json = blocking::spawn(move || estargz::toc(&member, digest)).await;
         Ok((json.unwrap_or(Err(EstargzError::Member("its decoder failed")))?, toc_at))
     }
 }

@@ -46,6 +46,7 @@ use nydus_registry::signed_index::PublicKey;
 use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::estargz::Indexer;
+use crate::blocking;
 use crate::daemons::Daemons;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
@@ -104,7 +105,7 @@ type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    blocking::spawn(work).await?
 }
 
 impl PlainImages {

@@ -20,6 +20,7 @@ use nydus_registry::registry::{MAX_MANIFEST, Reference};
 use tokio::sync::watch;
 
 use super::mirror::Mirror;
+use crate::blocking;
 use crate::containerd::{Containerd, Image};
 use crate::meta::Meta;
 use crate::repositories::was_pulled;
@@ -126,7 +127,7 @@ impl Sharing {
                 (StoredBlob { digest: digest.clone(), size: *size, daemon, sums: None }, store.join(digest));
             let share = async {
                 if self.mirror.share_blob(&blob).await? {
-                    let sums = tokio::task::spawn_blocking(move || sums(&path)).await??;
+                    let sums = blocking::spawn(move || sums(&path)).await??;
                     self.mirror.share_blob(&StoredBlob { sums: Some(sums), ..blob }).await?;
                 }
                 anyhow::Ok(())
