@@ -4,7 +4,7 @@
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
-# `setup.sh vm` the emulators, and `setup.sh bench` nginx.
+# `setup.sh vm` the emulators, and `setup.sh bench` nginx. `setup.sh checkers` installs conda-forge's tools for `make check`.
 #
 # `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
 # (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
@@ -34,6 +34,15 @@ if [ "${1:-}" = containerds ]; then
     programs+=("$bin/containerd")
   done
   (IFS=:; echo "${programs[*]}")
+  exit 0
+fi
+
+if [ "${1:-}" = checkers ]; then
+  checkers=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/checkers
+  # Without micromamba, `make check` says what it skips.
+  if [ ! -x "$checkers/bin/typos" ] && command -v micromamba >/dev/null; then
+    micromamba create -y -q -p "$checkers" --override-channels -c conda-forge cargo-deny cargo-machete typos
+  fi
   exit 0
 fi
 
@@ -78,7 +87,7 @@ fi
 
 packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
   ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
-  procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins)
+  procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins iptables)
 [ "${1:-}" != viewers ] || packages+=(chromium prometheus)
 [ "${1:-}" != bench ] || packages+=(nginx-light)
 [ "${1:-}" != vm ] || packages+=(qemu-system-x86 qemu-system-arm kmod cpio attr)

@@ -30,7 +30,7 @@ scene_rendered() {
   same "$key" "$(key_in shoal-mirror-key)"
   says "cluster.key: $(printf %s "$key" | base64 -w0)" rendered --dry-run=server --take-ownership
   for right in create:secrets list:secrets get:secret/other delete:secret/shoal-mirror-key; do
-    says '^no$' kubectl -n shoal auth can-i "${right%:*}" "${right#*:}" --as system:serviceaccount:shoal:shoal-mirror
+    fails '^no$' kubectl -n shoal auth can-i "${right%:*}" "${right#*:}" --as system:serviceaccount:shoal:shoal-mirror
   done
   # On nodes that are set up, all pods find the empty Secret at the same moment.
   kubectl -n shoal delete secret/shoal-mirror-key daemonset/shoal-mirror --cascade=foreground
@@ -111,7 +111,7 @@ scene_stale_hook() {
   helm install shoal config/kubernetes -n shoal --create-namespace --set "image=$registry/shoal:1,nodeSelector.no=node" >/dev/null
   kubectl -n shoal create quota none --hard=pods=0
   await says 0/0 kubectl -n shoal get quota none
-  not helm uninstall shoal -n shoal --timeout 2s
+  fails 'deadline exceeded|timed out' helm uninstall shoal -n shoal --timeout 2s
   helm uninstall shoal -n shoal --no-hooks
   page start/kubernetes Install 2
   kubectl -n shoal get job shoal-uninstall
@@ -178,10 +178,45 @@ scene_released() {
   before=$(state)
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set "image=$registry/shoal:1" >/dev/null
   rolled_out; await is_one_cluster
-  on_all 'systemctl cat containerd | grep -q reapply'
+  on_all 'systemctl cat containerd | grep -c reapply'
   helm rollback shoal -n shoal
   rolled_out; await is_one_cluster
   intact deployment/reader
+  same "$before" "$(state)"
+  uninstalled
+}
+
+# One node is upgraded first. It and the nodes of the last release read an image from the registry once, and keep what they have stored.
+scene_last_release() {
+  local before node commit name=mixed$RANDOM
+  uninstalled; namespace; release "$last_release"
+  commit=$(../programs/nydusd --version | grep -oE '[0-9a-f]{40}')
+  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:$last_release,maxUnavailable=100%" >/dev/null
+  rolled_out; await is_one_cluster; readers
+  state() { containers_of reader; mirror_state; key_in shoal-mirror; }
+  before=$(state)
+
+  # The controller replaces only the pods that are deleted.
+  rm -rf held; cp -rL config/kubernetes held
+  sed -Ei '/^  updateStrategy:/,/maxUnavailable/c\  updateStrategy: {type: OnDelete}' held/templates/{installer,mirror}.yaml
+  helm upgrade shoal ./held -n shoal --reuse-values --set "image=$registry/shoal:1" >/dev/null
+  kubectl -n shoal delete pods --field-selector spec.nodeName=n1
+  await says 'the node is set up' installer_log n1
+  await says "$commit" on n1 '/proc/$(pgrep -nx nydusd)/exe --version'
+  await is_one_cluster
+  same 4 "$(kubectl -n shoal get pods -o 'jsonpath={range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | grep -c ":$last_release")"
+  lazy $name 32
+  for node in n2 n1 n3; do once $node "$registry/$name:1-nydus"; done
+
+  helm upgrade shoal config/kubernetes -n shoal --reuse-values >/dev/null
+  rolled_out; await is_one_cluster; await runs_commit "$commit"
+  once n2 "$registry/$name:1-nydus"
+  [ "$(egress $name)" -le $((36 << 20)) ]
+  intact deployment/reader
+  same "$before" "$(state)"
+  helm rollback shoal 1 -n shoal
+  rolled_out; await is_one_cluster
+  once n1 "$registry/$name:1-nydus"
   same "$before" "$(state)"
   uninstalled
 }

@@ -3,34 +3,14 @@
 packaged=(containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node)
 registry=10.88.0.1:5000
 private=10.88.0.1:5001
+last_release=$(sed -n 's/^RELEASED := //p' "$repository/Makefile")
 
 lab() { "$repository/tests/k8s/lab.sh" "$@"; }
 kubectl() { lab kubectl "$@"; }
 helm() { lab helm "$@"; }
 nydusify() { DOCKER_CONFIG=$K8S_STATE/work lab exec cp "$K8S_STATE/programs/nydusify" "$@"; }
-on() { lab exec "$1" bash -euc "$2"; }
+on() { lab exec "$1" bash -euo pipefail -c "$2"; }
 on_all() { local node; for node in "${nodes[@]}"; do on "$node" "$1" || return; done; }
-fail() { echo "$*" >&2; exit 1; }
-not() { [ "$1" != says ] || fail '`not says` is also true of a command that fails: use `lacks`'; ! "$@"; }
-same() { [ "$1" = "$2" ] || fail "expected: $1"$'\n'"found:    $2"; }
-# says PATTERN CMD...: whether the command's output matches.
-says() { grep -qE -- "$1" <<<"$("${@:2}" 2>&1 || true)"; }
-# lacks PATTERN CMD...: whether the command succeeds, and its output does not match.
-lacks() {
-  local output status=0
-  output=$("${@:2}" 2>&1) || { echo "$output" >&2; return 1; }
-  grep -E -- "$1" <<<"$output" >&2 || status=$?
-  [ $status = 1 ]
-}
-
-# await CMD...: the limit only keeps a broken run from hanging.
-await() {
-  local end=$((SECONDS + ${PATIENCE:-300})) output
-  until output=$("$@" 2>&1); do
-    [ $SECONDS -lt $end ] || fail "never true: $*"$'\n'"$output"
-    sleep 1
-  done
-}
 
 diagnose() {
   kubectl get pods -A -o wide
@@ -53,13 +33,15 @@ page() {
   local script
   script=$(blocks | sed -n "s|^$1.md $2 $3\t||p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
   [ -n "$script" ] || fail "$1.md has no block $3 below $2"
-  echo "$1.md $2 $3" >>"$blocks_run"
   eval "$script"
 }
 # tests/system/package runs the blocks that need no Kubernetes.
-all_blocks_ran() {
-  ! blocks | grep -E $'\t.*(kubectl|helm|shoal-node pod) ' | cut -f1 | uniq | grep -vxFf "$blocks_run" |
-    sed 's/^/no scene runs this block: /' | grep .
+all_blocks_have_a_scene() {
+  local needed called
+  needed=$(blocks | grep -E $'\t.*(kubectl|helm|shoal-node pod) ' | cut -f1 | sort -u)
+  called=$(declare -f | grep -oP "\bpage \K\S+ ('[^']+'|\w+) [0-9]+" | sed "s/ /.md /; s/'//g" | sort -u)
+  needed=$(comm -23 <(echo "$needed") <(echo "$called"))
+  [ -z "$needed" ] || fail "no scene runs these blocks of the manual:"$'\n'"$needed"
 }
 # The manual's `make image`, with the programs under test instead of a release build.
 make() {
@@ -83,8 +65,8 @@ lazy() {
 }
 manifest() { lab exec cp curl -fsS --cacert "$K8S_STATE/ca.crt" -H 'Accept: application/vnd.oci.image.manifest.v1+json' "https://$registry/v2/$1/manifests/$2" "${@:3}"; }
 unpublish() { manifest "$1" "sha256:$(manifest "$1" "$2" | sha256sum | cut -d' ' -f1)" -X DELETE; }
-# Bytes of a repository's blobs that the registry has sent to nodes.
-egress() { awk -v path="/v2/$1/blobs/" '$1 ~ /^10\.88\.0\.1[1-9]$/ && $6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum + 0 }' "$K8S_STATE/registry-5000.log"; }
+# Bytes of a repository's blobs that the registry has sent to nodes. A pull costs some, so none is a failure, and no number.
+egress() { awk -v path="/v2/$1/blobs/" '$1 ~ /^10\.88\.0\.1[1-9]$/ && $6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum; exit !sum }' "$K8S_STATE/registry-5000.log"; }
 set_password() {
   perl -e 'print "user:", crypt($ARGV[0], q($2b$04$) . "." x 22), "\n"' "$1" >"$K8S_STATE/htpasswd"
   echo "{\"auths\": {\"$private\": {\"auth\": \"$(printf 'user:%s' "$1" | base64)\"}}}" >config.json
@@ -119,7 +101,7 @@ intact() { kubectl exec "$1" -- md5sum -c /sum; }
 # once NODE IMAGE [FIELDS]: a new pod starts and reads its image.
 once() { local name=once-$RANDOM; pod $name "$@"; started $name; intact $name; kubectl delete pod $name; }
 pods_of() { kubectl get pods -l "app=$1" -o name; }
-containers_of() { kubectl get pods -l "app in ($1)" -o jsonpath='{range .items[*].status.containerStatuses[*]}{.containerID} {.ready} {.restartCount}{"\n"}{end}'; }
+containers_of() { kubectl get pods -l "app in ($1)" -o jsonpath='{range .items[*].status.containerStatuses[*]}{.containerID} {.ready} {.restartCount}{"\n"}{end}' | grep .; }
 pids() { on_all "for name in $*; do pidof \$name; done"; }
 
 # The chart
@@ -144,8 +126,8 @@ node_files() {
     find $places -type f | sort | xargs md5sum'
 }
 leftovers() {
-  on_all '{ ps -eo comm; cat /proc/mounts; systemctl list-units --plain; systemctl list-unit-files
-    find /etc /var/lib /var/lib/containerd /mnt/* -maxdepth 1; } 2>/dev/null | grep -E "nydus|shoal-(chart|mirror|node|retire)" || true'
+  on_all 'ps -eo comm; cat /proc/mounts; systemctl list-units --plain; systemctl list-unit-files
+    printf "%s\n" {/etc,/var/lib,/var/lib/containerd,/mnt,/mnt/*}/{,.}*' | sed -nE '/nydus|shoal-(chart|mirror|node|retire)/p'
 }
 is_clean() { lacks . leftovers; }
 # Ends the pods that have their files on the snapshotter, and waits until the nodes are as before.
@@ -176,7 +158,7 @@ prepare() (
   ln -s "$repository/config" config
   set_password secret
   stripped "$SHOAL_PROGRAMS" ../programs
-  echo "$LAYOUTS" >"$K8S_STATE/layouts"
+  echo "$CTD $LAYOUTS" >"$K8S_STATE/layouts"
   page start/kubernetes Install 1
   node_files >"$K8S_STATE/prepared"
 )

@@ -7,17 +7,17 @@ reset_config_path() {
   on_all 'sed /config_path/d /run/config.toml | diff - /etc/containerd/config.toml; cp /run/config.toml /etc/containerd/; systemctl restart containerd'
 }
 
-# A first installation, with sharing. Only the images of n1 lack their layers.
+# A first installation, with sharing. Only the images of n2 lack their layers.
 scene_restarts() {
   local n1 n2
   unset_config_path
   restarts() { echo "$(($(starts n1) - n1)) $(($(starts n2) - n2))"; }
   n1=$(starts n1) n2=$(starts n2)
   chart --set mirror.plainImages=true
-  same '2 1' "$(restarts)"
+  same '1 2' "$(restarts)"
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
-  same '3 2' "$(restarts)"
+  same '2 3' "$(restarts)"
   reset_config_path; cleaned
 }
 

@@ -7,7 +7,7 @@
 #   push NAME:TAG DIR… [-- ENTRYPOINT…]   make an image with one layer for each DIR, in the open registry
 #   reboot nI | crash nI      shut a node down in order | kill all its processes; then boot it again
 # Registries (TLS): 10.88.0.1:5000 is open, 10.88.0.1:5001 wants user:secret. Nodes are 10.88.0.11….
-# The lab has no route out and no interface on this machine. Only DNS and the API have service addresses: there is no kube-proxy.
+# The lab has no route out and no interface on this machine. Each node runs kube-proxy.
 # CTD=2.4|2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
 # LAYOUTS names one for each node: kubeadm (default), stock (keeps layers, has a verifier), native (that snapshotter),
 # or an imitation of kind, eks, gke, aks, k3s, rke2 or k0s.

@@ -1,11 +1,5 @@
 # The scenes of run.sh for nodes of other kinds. lab/layout.sh has their imitations.
 
-# The nodes of each scene. All others have three with kubeadm's layout.
-declare -A layouts=([regenerated]='eks gke' [flags_only]=aks [one_unit]='k3s rke2 k0s'
-  [regenerated_mirror]='eks gke' [kind]=kind [fallback]='k3s aks k0s' [templates]=k3s [wiped]=k3s [one_unit_upgrade]='k3s rke2 k0s'
-  [restarts]='kubeadm stock' [taint]='stock kubeadm' [rendered]='stock kubeadm' [rendered_upgrade]='stock kubeadm' [argo_cd]='stock kubeadm'
-  [helm_3]=stock [verifier]=stock [verifier_upgrade]=stock [other_snapshotter]=native)
-
 has_containers() { same "$2" "$(containers_of "$1")"; }
 is_healthy() { kubectl -n shoal exec "$(installer_on "$1")" -- shoal-node pod doctor; }
 
@@ -66,7 +60,7 @@ scene_regenerated_mirror() {
 scene_kind() {
   serves_private_pods
   on n1 'systemctl set-environment HTTPS_PROXY=http://127.0.0.1:9; systemctl restart containerd; systemctl unset-environment HTTPS_PROXY'
-  says 'PROBLEM.*HTTPS_PROXY' on n1 'shoal-node doctor'
+  fails 'PROBLEM.*HTTPS_PROXY' on n1 'shoal-node doctor'
   # As when another installer takes CRI's section away, and leaves the plugin.
   on n1 'cd /etc/containerd; cp config.toml /run/
     awk "/^ *\[/ { is_cri = /\.cri/ } !(is_cri && /snapshotter = .nydus|disable_snapshot_annotations/)" /run/config.toml >config.toml
@@ -74,7 +68,8 @@ scene_kind() {
     systemctl restart containerd'
   await is_healthy n1
   on n1 'cp /run/config.toml /etc/containerd/'
-  on n1 'shoal-node retire; shoal-node retire --cancel; systemctl restart containerd; ! grep "snapshotter = .nydus" /etc/containerd/config.toml'
+  on n1 'shoal-node retire; shoal-node retire --cancel; systemctl restart containerd'
+  lacks 'snapshotter = .nydus' on n1 'cat /etc/containerd/config.toml'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal
 }
@@ -185,7 +180,7 @@ scene_wiped() {
   pod old n1 "$registry/old:1"; started old
   same "$sum" "$(kubectl exec old -- md5sum data)"
   on n1 'systemd-run --quiet --unit other-containerd --service-type=notify containerd'
-  says 'cannot serve two' on n1 'shoal-node install --containerd /run/containerd/containerd.sock'
+  fails 'cannot serve two' on n1 'shoal-node install --containerd /run/containerd/containerd.sock'
   on n1 'systemctl stop other-containerd'
   helm uninstall shoal -n shoal --timeout 10m
   works_without_shoal

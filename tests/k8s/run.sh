@@ -1,28 +1,49 @@
 #!/usr/bin/env bash
-# run.sh [SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
+# run.sh [STAGE|SCENE...]: tests the Helm chart on the Kubernetes of lab.sh, whose nodes discard unpacked layers. Needs root.
 #
-# Without arguments: all scenes on containerd 2.4, then install, rollout, uninstall and those of one unit on 1.7, and verifier on 2.1.
+# labs.txt lists the stages and scenes. All run by default, and a named scene runs in its first lab, on containerd $CTD if that is set.
+# `run.sh --check` only checks that each scene has a lab, and each of the manual's blocks a scene.
 # Each scene installs the chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
 #   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
-#   SHOAL_KEEP=1        leave the lab up. The next run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
+#   SHOAL_KEEP=1        leave the lab up. The next such run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 repository=$PWD
 export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
 K8S_TOOLS=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-target}/k8s-tools}")
+source tests/k8s/checks.sh
 source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh
 source tests/k8s/delivery.sh
 source tests/k8s/layouts.sh
 source tests/k8s/harmless.sh
 
-all=(install rollout private convert pods upgrade reboot crash values wrong_values drift sources models plain signed preheat rotation
-  providers collection pressure uninstall broken retire_reboot data_disk lost_hook node_down mirror_only untouched_containerd reinstall
-  stale_hook dns_down strict_cluster read_only released kind regenerated regenerated_mirror
-  flags_only one_unit one_unit_upgrade fallback templates wiped restarts taint rendered rendered_upgrade argo_cd
-  helm_3 verifier verifier_upgrade other_snapshotter)
-for scene; do [[ " ${all[*]} " = *" $scene "* ]] || fail "no scene $scene; there are: ${all[*]}"; done
+mapfile -t labs < <(grep '^[^#]' tests/k8s/labs.txt)
+has_word() { [[ " ${*:2} " = *" $1 "* ]]; }
+
+if [ "${1:-}" = --check ]; then
+  diff <(compgen -A function scene_ | sort) <(printf '%s\n' "${labs[@]}" | awk '{ for (i = 5; i <= NF; i++) print "scene_" $i }' | sort -u) ||
+    fail "tests/k8s/labs.txt must list exactly the scenes that exist"
+  all_blocks_have_a_scene
+  exit
+fi
+
+# Each is MARK CONTAINERD LAYOUTS SCENE...
+planned=() found=()
+for line in "${labs[@]}"; do
+  read -r stage mark version layouts scenes <<<"$line"
+  chosen=()
+  for scene in $scenes; do
+    if [ $# = 0 ] || has_word "$stage" "$@"; then
+      chosen+=("$scene") found+=("$stage" "$scene")
+    elif has_word "$scene" "$@" && ! has_word "$scene" "${found[@]}"; then
+      chosen+=("$scene") found+=("$scene") version=${CTD:-$version} mark=quiet
+    fi
+  done
+  [ ${#chosen[@]} = 0 ] || planned+=("$mark $version $layouts ${chosen[*]}")
+done
+for name; do has_word "$name" "${found[@]}" || fail "no stage or scene $name: see tests/k8s/labs.txt"; done
 
 if [ -z "${SHOAL_PROGRAMS:-}" ]; then
   # The build of `make test`, which has the programs too. Without the tests, dependencies would have other features.
@@ -31,23 +52,27 @@ if [ -z "${SHOAL_PROGRAMS:-}" ]; then
 fi
 SHOAL_PROGRAMS=$(realpath "$SHOAL_PROGRAMS")
 lab tools
-# The manual's blocks that have run. The list outlasts the labs, of which a run has several.
-blocks_run=$(mktemp)
-trap 'rm "$blocks_run"; [ -n "${SHOAL_KEEP:-}" ] || lab down' EXIT
 
-failed=0
-# play CONTAINERD SCENE...
+# play CONTAINERD LAYOUTS SCENE...
 play() {
-  local scene status start
-  export CTD=$1
-  for scene in "${@:2}"; do
-    export LAYOUTS=${layouts[$scene]:-kubeadm kubeadm kubeadm}
-    mapfile -t nodes < <(seq -f n%g "$(wc -w <<<"$LAYOUTS")")
-    [[ -e $K8S_STATE/prepared && $(<"$K8S_STATE/layouts") = "$LAYOUTS" ]] || { lab down; prepare; }
+  local scene start status
+  export CTD=$1 LAYOUTS=${2//,/ }
+  mapfile -t nodes < <(seq -f n%g "$(wc -w <<<"$LAYOUTS")")
+  for scene in "${@:3}"; do
+    if [[ ! -e $K8S_STATE/prepared || $(<"$K8S_STATE/layouts") != "$CTD $LAYOUTS" ]]; then
+      start=$SECONDS
+      lab down; prepare
+      echo "lab of $LAYOUTS: $((SECONDS - start)) s"
+    fi
     start=$SECONDS
     # Not as a condition, in which bash would ignore the scene's failed commands.
     set +e
-    (set -eE; trap 'echo "failed: $BASH_COMMAND, in ${FUNCNAME[*]}, lines $LINENO ${BASH_LINENO[*]}" >&2' ERR; cd "$K8S_STATE/work"; "scene_$scene")
+    (
+      set -eE
+      trap '[[ $- != *e* ]] || echo "failed: $BASH_COMMAND, in ${FUNCNAME[*]}, lines $LINENO ${BASH_LINENO[*]}" >&2' ERR
+      cd "$K8S_STATE/work"
+      "scene_$scene"
+    )
     status=$?
     set -e
     # A failed scene leaves pods and settings behind, so the next one gets a new lab.
@@ -56,14 +81,26 @@ play() {
   done
 }
 
-if [ $# -gt 0 ]; then
-  play "${CTD:-2.4}" "$@"
-else
-  play 2.4 "${all[@]}"
-  all_blocks_ran || failed=1
-  lab down
-  play 1.7 install rollout uninstall one_unit one_unit_upgrade
-  lab down
-  play 2.1 verifier
-fi
+# take_labs MARK STATE: a background job that plays the labs with this mark which no other has taken.
+take_labs() {
+  K8S_STATE=$2 failed=0
+  trap '[ -n "${SHOAL_KEEP:-}" ] || lab down' EXIT
+  # A run that was killed may have left its lab, with other programs.
+  [ -n "${SHOAL_KEEP:-}" ] || lab down
+  for number in "${!planned[@]}"; do
+    read -ra words <<<"${planned[number]}"
+    if [ "${words[0]}" = "$1" ] && mkdir "$taken/$number" 2>/dev/null; then play "${words[@]:1}"; fi
+  done
+  exit $failed
+}
+
+taken=$(mktemp -d) failed=0
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -r "$taken"' EXIT
+take_labs slow "$K8S_STATE" & first=$!
+take_labs slow "$K8S_STATE-2" & second=$!
+wait $first || failed=1
+wait $second || failed=1
+take_labs quiet "$K8S_STATE" &
+wait $! || failed=1
+same ${#planned[@]} "$(find "$taken" -mindepth 1 | wc -l)"
 exit $failed

@@ -14,7 +14,7 @@ scene_install() {
   page start/kubernetes Install 2
   page start/kubernetes Install 3
   same "$before" "$(containers_of old)"
-  on_all '! systemctl is-active --quiet nydus-p2p'
+  lacks '^(active|activating)' on_all 'systemctl show --value -p ActiveState nydus-p2p'
   once n2 "$registry/old:1"
   started early; intact early; kubectl delete pod early
 
@@ -73,7 +73,7 @@ scene_pods() {
   [ "$(metric n1 disk_usage_bytes)" -gt 0 ]
 }
 
-runs_commit() { local node; for node in "${nodes[@]}"; do says "$1" on "$node" '/proc/$(pgrep -nx nydusd)/exe --version' || return; done; }
+runs_commit() { local node; for node in "${nodes[@]}"; do says "$1" on "$node" '/proc/$(pgrep -nx nydusd)/exe --version'; done; }
 
 scene_upgrade() {
   local before commit
@@ -113,7 +113,7 @@ installer_log() { kubectl -n shoal logs "$(installer_on "$1")"; }
 
 scene_drift() {
   installed
-  says 'one release of Shoal: upgrade shoal' helm install second config/kubernetes -n default --set "image=$registry/shoal:1"
+  fails 'one release of Shoal: upgrade shoal' helm install second config/kubernetes -n default --set "image=$registry/shoal:1"
   on n2 'sed -i /imageServiceEndpoint/d /etc/kubernetes/kubelet.yaml'
   await says 'delete this pod.*kubelet.yaml' installer_log n2
   kubectl -n shoal wait --for=condition=Ready=false --timeout=300s "$(installer_on n2)"
@@ -185,7 +185,7 @@ scene_values() {
   lab exec cp curl -fsS -o /dev/null http://10.88.0.11:4002/metrics
   lab exec cp curl -fsS -o /dev/null http://10.88.0.11:9110/v1/metrics
   lazy moved 4; once n1 "$registry/moved:1-nydus"
-  on n1 'test -s /mnt/fast/shoal-mirror/data/identity; ls /mnt/fast/shoal-nydusd | grep -q .'
+  on n1 'test -s /mnt/fast/shoal-mirror/data/identity; ls /mnt/fast/shoal-nydusd | grep -c .'
   same "$before" "$(containers_of reader)"
   chart
 }
@@ -198,9 +198,9 @@ scene_rotation() {
   pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
   trap 'set_password secret' EXIT
   set_password changed
-  not intact rotated
+  fails 'Input/output error' intact rotated
   await says rotated page reference/kubernetes 'Failed reads' 1
-  says 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
+  fails 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'I/O errors \(denied' on n2 'curl -fsS 127.0.0.1:4002/status.json'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
   PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
@@ -365,7 +365,7 @@ scene_data_disk() {
     sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
   chart; lazy elsewhere 4; once n3 "$registry/elsewhere:1-nydus"
   chart --set cache.nydusdQuota=1GiB
-  on n3 'ls /mnt/data/*.nydus/snapshots | grep -q . && ! test -e /var/lib/containerd/*.nydus/snapshots'
+  on n3 'ls /mnt/data/*.nydus/snapshots | grep -c .; test ! -e /var/lib/containerd/*.nydus/snapshots'
   says elsewhere on n3 'nydusctl cache ls'
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
@@ -395,7 +395,7 @@ scene_node_down() {
   trap 'on n3 "systemctl start kubelet"' EXIT
   on n3 'systemctl stop kubelet'
   await says NoExecute kubectl get node n3 -o 'jsonpath={.spec.taints}'
-  not helm uninstall shoal -n shoal
+  fails shoal-uninstall helm uninstall shoal -n shoal
   says 'not ready on: .*n3' kubectl -n shoal logs job/shoal-uninstall
   on n3 'systemctl start kubelet'
   kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node | tail -1
@@ -404,7 +404,7 @@ scene_node_down() {
 
 # The registries stand in for file servers: their blobs have ETags.
 scene_sources() {
-  local name=files$RANDOM layer size number
+  local name=files$RANDOM layer size node kind
   installed; says HF_ENDPOINT=http://shoal-sources.shoal.svc/hf/hub page reference/kubernetes 'Models and packages' 1
   app $name:1 16; nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
   read -r layer size < <(manifest $name 1 | python3 -c 'import json, sys; print(*map(json.load(sys.stdin)["layers"][-1].get, ["digest", "size"]))')
@@ -415,11 +415,14 @@ scene_sources() {
   same Local "$(kubectl -n shoal get service shoal-sources -o jsonpath='{.spec.internalTrafficPolicy}')"
   await says '^4004$' kubectl -n shoal get endpointslices -l kubernetes.io/service-name=shoal-sources -o jsonpath='{.items[*].ports[*].port}'
   app client:1 1
-  # The lab has no kube-proxy, so the pods name their nodes.
-  for number in 1 2 3; do
-    pod $name "n$number" "$registry/client:1"; started $name
-    says "${layer#*:}" kubectl exec $name -- sh -c "wget -qO- http://10.88.0.1$number:4004/files/open/$layer | sha256sum"
-    says "${layer#*:}" kubectl exec $name -- sh -c "wget -qO- http://10.88.0.1$number:4004/files/lent/$layer | sha256sum"
+  for node in "${nodes[@]}"; do
+    pod $name "$node" "$registry/client:1"; started $name
+    # kube-proxy learns of a new mirror a moment after the API server.
+    await says 'shoal-sources.*DNAT' on "$node" 'iptables-save -t nat'
+    for kind in open lent; do
+      says "^${layer#*:} " kubectl exec $name -- sh -c "wget -qO- http://shoal-sources.shoal.svc/files/$kind/$layer | sha256sum"
+      same "$size" "$(metric "$node" "sources_served_bytes_total{name=\"$kind\"}")"
+    done
     kubectl delete pod $name
   done
   [ "$(egress $name)" -le $((size * 105 / 100)) ]
@@ -446,7 +449,7 @@ scene_models() {
   "$repository/tests/setup.sh" clients
   rm -rf model loader; mkdir -p model loader/site
   "$clients/bin/hf" download $name --local-dir model --include '*.json' --include model.safetensors >/dev/null || {
-    echo "huggingface.co is unreachable: the model is a mock"
+    echo "skipped: the real model of the scene models needs huggingface.co"
     "$clients/bin/python" -c 'import numpy, safetensors.numpy as s
 s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.rand(1 << 22)}, "model/model.safetensors")'
   }
@@ -462,7 +465,7 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
       'import safetensors.numpy as s; print(s.load_file("/model/model.safetensors")["pooler.dense.bias"].shape)'
     same "$(cd model; find * -type f | LC_ALL=C sort | xargs sha256sum)" \
       "$(kubectl exec model-$node -- sh -c 'cd /model; find * -type f | LC_ALL=C sort | xargs sha256sum')"
-    not kubectl exec model-$node -- touch /model/new
+    fails 'Read-only file system' kubectl exec model-$node -- touch /model/new
   done
   size=$(stat -c %s model/model.safetensors)
   echo "the hub sent $(awk '{ sum += $2 } END { print sum }' hub.log) bytes for weights of $size"
@@ -480,7 +483,7 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
 
 # An unchanged Deployment of an unconverted image.
 scene_plain() {
-  local name=plain$RANDOM pod
+  local name=plain$RANDOM pod pods
   chart
   page guides/unconverted 'Share them' 1; rolled_out
   on_all 'grep -rq 127.0.0.1:4001 /etc/containerd/certs.d'
@@ -495,7 +498,8 @@ scene_plain() {
     grep -cE '$(manifest $name 1 | grep -oE '[0-9a-f]{64}' | paste -sd'|')'"
   deploy plain "$registry/$name:1" "$idle"
   says "read lazily.*$name" on n2 'journalctl -u nydus-snapshotter'
-  for pod in $(pods_of plain); do intact "$pod"; done
+  pods=$(pods_of plain | grep .)
+  for pod in $pods; do intact "$pod"; done
   echo "the registry sent $(egress $name) bytes of an image of 64 MiB and busybox"
   [ "$(egress $name)" -le $((68 << 20)) ]
   rm -rf own; cp -al ../programs own; rm own/nydus-overlayfs; cat ../programs/nydus-overlayfs base/name >own/nydus-overlayfs

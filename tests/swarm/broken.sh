@@ -7,23 +7,29 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 only=${1:-}
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target/broken}
+export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/broken
 cargo build -q --release --locked -p nydus-swarm --features nydus-scheduler/rule-switches
-untested=()
+untested=() tried=0
 
 # rule NAME NODES SEEDS SCENARIO FAILURE: the failure must occur without the rule, and not with it.
 rule() {
-    local name=$1 nodes=$2 seeds=$3 scenario=$4 failure=$5 found
+    local name=$1 nodes=$2 seeds=$3 scenario=$4 failure=$5 found control
     [[ -z $only || $name == "$only" ]] || return 0
+    tried=$((tried + 1))
+    # A simulator that crashes or hangs has shown nothing.
     failures() {
-        SHOAL_BROKEN=$1 timeout 300 "$CARGO_TARGET_DIR/release/shoal-swarm" --nodes "$nodes" --seeds "$seeds" \
-            --scenario "$scenario" | sed -n "s/^ *\(WRONG: .*$failure.*\)/\1/p" || true
+        local output status=0
+        output=$(SHOAL_BROKEN=$1 timeout 300 "$CARGO_TARGET_DIR/release/shoal-swarm" --nodes "$nodes" --seeds "$seeds" \
+            --scenario "$scenario") || status=$?
+        ((status <= 1)) || { echo "the simulation of $name has ended with status $status" >&2; exit 1; }
+        sed -n "s/^ *\(WRONG: .*$failure.*\)/\1/p" <<<"$output"
     }
     found=$(failures "$name")
+    control=$(failures "")
     if [[ -z $found ]]; then
         echo "GREEN  $name ($scenario, $nodes nodes, $seeds seeds)"
         untested+=("$name")
-    elif [[ -n $(failures "") ]]; then
+    elif [[ -n $control ]]; then
         echo "ALWAYS $name ($scenario, $nodes nodes): it fails with the rule, too"
         untested+=("$name")
     else
@@ -46,6 +52,7 @@ rule introductions 10 3 "lie: MadeUp" stranded
 rule company 10 3 crowd "from the registry"
 rule offset 20 5 "registry down" "resumes piece"
 
+((tried)) || { echo "there is no rule $only" >&2; exit 1; }
 if ((${#untested[@]})); then
     printf 'untested rules: %s\n' "${untested[@]}"
     exit 1

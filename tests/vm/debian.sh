@@ -15,6 +15,8 @@ create() {
 }
 # ctr loads its profile when it creates a container, and not when it starts one again.
 resume() { create "$step"; ctr tasks start --detach --null-io app; }
+# lacks PATTERN CMD...: the command succeeds, and its output does not match.
+lacks() { local found; found=$("${@:2}" | sed -nE "/$1/p"); same '' "$found"; }
 forget() { sync; echo 3 >/proc/sys/vm/drop_caches; }
 cached() { du -smc $root/cache /var/lib/nydus-p2p | awk 'END { print $1 }'; }
 is_read_waiting() { grep -qvx 0 /sys/fs/fuse/connections/*/waiting; }
@@ -54,7 +56,7 @@ step_prepare() {
 }
 
 step_install() {
-  local reader
+  local reader size
   note "Linux $(uname -r), $(findmnt -no FSTYPE -T /var/lib), $(</sys/kernel/security/lsm), SELinux $(getenforce)"
   same cgroup2fs "$(stat -fc %T /sys/fs/cgroup)"
   md5sum /etc/containerd/config.toml >/root/before
@@ -67,7 +69,7 @@ step_install() {
   shoal-node doctor "$image"
   ctr images pull --plain-http --snapshotter nydus "$image" >/dev/null
   create app
-  [ "$(cached)" -lt 16 ]
+  size=$(cached); [ "$size" -lt 16 ]
   keeps_identity
 
   systemctl kill --signal=STOP docker-registry
@@ -91,7 +93,7 @@ step_install() {
 step_cut() {
   local before
   # nydusd has files open until the end of a shutdown, and the disks must be clean all the same.
-  same '' "$(dmesg | sed -n '/\(XFS\|EXT4-fs\).*recovery/p')"
+  lacks '(XFS|EXT4-fs).*recovery' dmesg
   resume
   same 'text more' "$(inside 'cat /etc/text' | xargs)"
   shoal-node doctor
@@ -116,7 +118,7 @@ step_retire() {
   shoal-node retire --wait
   await test ! -e /usr/bin/shoal-node
   md5sum -c /root/before
-  same '' "$(ps -eo comm | sed -n /nydus/p - /proc/mounts)"
+  lacks nydus ps -eo comm; lacks nydus cat /proc/mounts
   ctr images pull --plain-http $registry/small:1 >/dev/null
   ctr run --rm --null-io $registry/small:1 plain /bin/true
 }

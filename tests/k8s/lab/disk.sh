@@ -8,6 +8,7 @@ ln -s usr/{bin,sbin,lib,lib64} .; ln -s ../run var/run
 cp -a /etc/{passwd,group,nsswitch.conf,ld.so.cache,alternatives,os-release,protocols} etc/
 openssl rand -hex 16 >etc/machine-id; echo "$name" >etc/hostname; echo "127.0.0.1 localhost" >etc/hosts; echo "nameserver $CP" >etc/resolv.conf
 cp "$STATE/ca.crt" etc/ssl/certs/ca-certificates.crt; cp "$STATE/$name.conf" etc/kubernetes/kubeconfig
+cp "$STATE/admin.conf" etc/kubernetes/proxy.conf
 
 cat >etc/cni/net.d/lab.conflist <<E
 {"cniVersion": "1.0.0", "name": "lab", "plugins": [{"type": "bridge", "bridge": "cni0", "isDefaultGateway": true,
@@ -52,6 +53,9 @@ unit() { # unit NAME AFTER SERVICE-LINE…
 }
 unit containerd "" Type=notify Delegate=yes KillMode=process TasksMax=infinity ExecStart=/usr/local/bin/containerd
 unit kubelet containerd.service "ExecStart=/usr/local/bin/kubelet --config /etc/kubernetes/kubelet.yaml --kubeconfig /etc/kubernetes/kubeconfig"
+# The zeros leave the settings of this machine's kernel alone.
+unit kube-proxy "" "ExecStart=/usr/local/bin/kube-proxy --kubeconfig /etc/kubernetes/proxy.conf --proxy-mode iptables --cluster-cidr 10.244.0.0/16 \
+  --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0 --oom-score-adj 0"
 # Only the journal, and what is enabled on the node: none of the services that this machine has installed.
 printf '%s\n' [Unit] "Wants=multi-user.target" >lab.target
 printf '%s\n' [Unit] DefaultDependencies=no "Wants=systemd-journald.service systemd-journal-flush.service" >sysinit.target
@@ -62,7 +66,7 @@ printf '[Journal]\nReadKMsg=no\nAudit=\nSystemMaxUse=64M\n' >../journald.conf
 printf '[Manager]\nDefaultTimeoutStopSec=15s\n' >../system.conf
 
 cp "$CTD_BIN"/{containerd,containerd-shim-runc-v2,ctr} "$root/usr.local/bin/"
-ln -s "$KUBE"/bin/{runc,kubelet} "$root/usr.local/bin/"
+ln -s "$KUBE"/bin/{runc,kubelet,kube-proxy} "$root/usr.local/bin/"
 read -ra layouts <<<"${LAYOUTS:-}"
 cd "$root"; "$(dirname "$0")/layout.sh" "${layouts[$1 - 1]:-kubeadm}"
 mkfs.ext4 -q -m 0 -E lazy_itable_init=1,lazy_journal_init=1 -d "$root" "$STATE/$name.disk" "${DISK:-4G}" >/dev/null

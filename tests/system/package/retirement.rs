@@ -24,7 +24,7 @@ cp /bin/bash kubelet
 systemctl daemon-reload; systemctl restart containerd kubelet"#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds a package and boots a machine: make test-all"]
+#[ignore = "slow: builds a package and boots a machine"]
 async fn node_returns_to_its_first_state() -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
     let log = || {
@@ -42,7 +42,8 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     let old = node.cri().await?.start("old", &plain, &["/bin/sleep", "86400"]).await?;
     let (files, traces) = (node.sh(FILES)?, node.sh(TRACES)?);
     deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
-    node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh install --no-mirror; ! systemctl is-active nydus-p2p")?;
+    node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh install --no-mirror")?;
+    ensure_fails(node, "systemctl is-active nydus-p2p", "inactive")?;
     node.sh("rm /etc/nydus/nydus-p2p.disabled; systemctl start nydus-p2p")?;
     convert(node, 2)?;
 
@@ -57,7 +58,8 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     node.sh(": >containerd.rejects; echo imageService >kubelet.rejects; systemctl stop registry-tls")?;
     kill_at(node, "install", "changed")?;
     ensure_fails(node, "shoal-node install --kubelet", "kubelet's configuration was restored")?;
-    node.sh(": >kubelet.rejects; systemctl is-active kubelet; ! grep imageService /etc/kubelet.yaml")?;
+    node.sh(": >kubelet.rejects; systemctl is-active kubelet")?;
+    ensure!(!node.sh("cat /etc/kubelet.yaml")?.contains("imageService"));
     node.sh("shoal-node install --kubelet & shoal-node install --kubelet; wait $!")?;
     node.sh("shoal-node mirror --all; test -e /etc/containerd/certs.d/_default/hosts.toml")?;
     ensure_healthy(node)?;
@@ -80,9 +82,9 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     let this_run = "_SYSTEMD_INVOCATION_ID=$(systemctl show --value -p InvocationID shoal-retire)";
     node.until(&format!("journalctl {this_run} | grep 'waiting for 2 containers'"))?;
     ensure_fails(node, "shoal-node doctor", "being removed")?;
-    node.sh(
-        "! ctr -n k8s.io images ls -q | grep nydus; systemctl is-enabled shoal-retire; systemctl restart shoal-retire",
-    )?;
+    let images = node.sh("ctr -n k8s.io images ls -q")?;
+    ensure!(!images.contains("nydus"), "{images}");
+    node.sh("systemctl is-enabled shoal-retire; systemctl restart shoal-retire")?;
     ensure_runs(node, &plain).await?;
     app.read_cold().await?;
     app.remove().await?;

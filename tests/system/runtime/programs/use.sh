@@ -6,7 +6,7 @@ cd /app
 # Drop unused inodes from the kernel's cache. This is not permitted in a user namespace.
 forget() { { echo 2 > /drop_caches; } 2>/dev/null || true; }
 identity() { stat -c '%d:%i' "$@"; }
-same() { if [ "$2" = "$3" ]; then echo "$1: same"; else echo "$1: differs"; fi; }
+same() { [ -n "$2" ]; if [ "$2" = "$3" ]; then echo "$1: same"; else echo "$1: differs"; fi; }
 
 echo '-- a reader under a fast timer'
 for way in fault write direct; do timer $way /cold/$way; done
