@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::node::runner::Runner;
-use nydus_tests::node::{Alternative, Node, Setup, SwarmSettings};
+use nydus_tests::node::{Alternative, Node, Setup, SwarmSettings, cache};
 use nydus_tests::process::{self, run as run_command};
 use nydusd::api::Client;
 
@@ -117,7 +117,7 @@ async fn learn(fixture: &Fixture, workload: &Workload, dir: &Path) -> Result<Lea
     runner.time(&image, &workload.command).await?;
     let read = api(&mut node)?.prefetch_metrics(None).await?;
     let profiles = dir.join("cache/profiles");
-    node.snapshotter.wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
+    node.snapshotter.wait_until(|| cache::has_profile(&profiles))?;
     Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 
@@ -189,6 +189,11 @@ impl Trial<'_> {
         row.cpu.push(process::cpu_seconds(nydusd)?);
         for (series, pid) in row.memory.iter_mut().zip([nydusd, node.snapshotter.pid(), node.mirror.pid()]) {
             series.push(resident(pid)?);
+        }
+        if case.stack == Stack::SecondNode {
+            // The cluster's is kept only if it has come before the node's own. Otherwise this row would time a first start.
+            let has_both = || cache::count_profiles(&dir.join("cache/profiles")) == 2;
+            node.mirror.until("the second node to have the cluster's profile and its own", has_both)?;
         }
         Ok(())
     }

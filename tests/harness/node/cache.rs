@@ -29,6 +29,11 @@ fn with_suffix(dir: &Path, suffix: &str) -> Vec<PathBuf> {
 
 /// Returns whether nydusd has finished writing a profile into this directory.
 pub fn has_profile(profiles: &Path) -> bool {
-    let mut files = std::fs::read_dir(profiles).into_iter().flatten().flatten();
-    files.any(|file| !file.file_name().as_encoded_bytes().starts_with(b"."))
+    count_profiles(profiles) > 0
+}
+
+/// Counts the finished profiles. A repository has one that the node has recorded, and one that it has from the cluster.
+pub fn count_profiles(profiles: &Path) -> usize {
+    let files = std::fs::read_dir(profiles).into_iter().flatten().flatten();
+    files.filter(|file| !file.file_name().as_encoded_bytes().starts_with(b".")).count()
 }
