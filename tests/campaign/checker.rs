@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::kinds::Kind;
 use crate::readers::{InflightRead, ReadMode, Readers};
@@ -146,8 +146,16 @@ impl Checker {
     }
 
     /// Returns the violations.
-    pub(crate) fn violations(&self) -> Vec<String> {
+    fn violations(&self) -> Vec<String> {
         self.state().violations.clone()
+    }
+
+    /// Fails with the first violations, if there are any.
+    pub(crate) fn verdict(&self) -> Result<()> {
+        let violations = self.violations();
+        let first = violations[..violations.len().min(10)].join("\n  ");
+        ensure!(violations.is_empty(), "{} violations, starting with: {first}", violations.len());
+        Ok(())
     }
 
     pub(crate) fn has_failed(&self) -> bool {

@@ -57,7 +57,7 @@ impl DiskWatch {
 }
 
 /// Files that are deleted meanwhile count as 0.
-fn allocated(path: &Path) -> u64 {
+pub(crate) fn allocated(path: &Path) -> u64 {
     let below = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated(&entry.path()));
     path.symlink_metadata().map_or(0, |file| file.blocks() * 512) + below.sum::<u64>()
 }

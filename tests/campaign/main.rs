@@ -11,6 +11,7 @@ mod disk_watch;
 mod faults;
 mod files;
 mod kinds;
+mod life;
 mod mount_churn;
 mod readers;
 mod rng;
@@ -64,6 +65,9 @@ struct Cli {
     /// Read a complete image on EROFS, and inject only kills: other faults do not reach it, or are outside its guarantees
     #[arg(long, conflicts_with = "quota")]
     erofs: bool,
+    /// Pull, import, run and remove images of every kind instead: for half of the time while daemons restart, and then to find leaks
+    #[arg(long, conflicts_with_all = ["only", "dedicated", "quota", "erofs"])]
+    life: bool,
     /// Scale the durations of faults and of the pauses between them, in percent
     #[arg(long, env = "SHOAL_CAMPAIGN_PACE", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pace: u32,
@@ -114,6 +118,9 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     std::fs::create_dir_all(logs).with_context(|| format!("making {}", logs.display()))?;
     let checker = Arc::new(Checker::open(logs, Duration::from_secs(cli.limit))?);
     tokio::spawn(stop_on_signal(Arc::clone(&checker)));
+    if cli.life {
+        return tokio::task::block_in_place(|| life::run(&checker, seed, time, logs));
+    }
     let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated, *quota, *erofs).await?;
     let watch = quota.then(|| DiskWatch::start(testbed.cache(), testbed.node.dir.join("p2p"), Arc::clone(&checker)));
     let readers = Readers::start(&testbed.shared, logs, seed)?;
@@ -137,19 +144,12 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
         checker.expect_hits(&kinds);
         outcome = testbed.clean_up().await.context("removing the containers");
     }
-    testbed.keep_logs(logs);
+    testbed::keep_logs(&testbed.node, logs);
     let table = checker.table() + &sizes;
     println!("{table}");
     std::fs::write(logs.join("table.txt"), format!("seed {seed}\n{table}\n"))?;
     outcome?;
-    let violations = checker.violations();
-    ensure!(
-        violations.is_empty(),
-        "{} violations, starting with: {}",
-        violations.len(),
-        violations[..violations.len().min(10)].join("\n  ")
-    );
-    Ok(())
+    checker.verdict()
 }
 
 /// On SIGINT or SIGTERM, fails the campaign, which then cleans up as usual.

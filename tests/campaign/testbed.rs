@@ -231,8 +231,8 @@ impl Testbed {
             }
         };
         let container = wait::until_async("a new container", start).await?;
-        let task = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io").join(container.id());
-        let paths = Paths { overlay: task.join("rootfs"), rafs: image_below(&self.node.dir.join("snap/mnt"))? };
+        let overlay = container.root(&self.node.containerd.dir);
+        let paths = Paths { overlay, rafs: image_below(&self.node.dir.join("snap/mnt"))? };
         ensure!(mounts_below(&paths.overlay).len() == 1, "{} is not mounted", paths.overlay.display());
         *self.shared.paths.write().expect("no reader panics") = paths;
         if let Some(old) = self.container.replace(container) {
@@ -252,21 +252,20 @@ impl Testbed {
         }
         wait::until_ok_async("the removal of all containers", async || self.node.containerd.remove_containers()).await
     }
+}
 
-    /// Copies every log to `logs`.
-    pub(crate) fn keep_logs(&self, logs: &Path) {
-        let dir = &self.node.dir;
-        let files = [
-            (dir.join("p2p.log"), "nydus-p2p.log"),
-            (dir.join("snapshotter.log"), "snapshotter.log"),
-            (dir.join("ctd/containerd.log"), "containerd.log"),
-            (self.fixture.scratch.path().join("registry/registry.log"), "registry.log"),
-        ];
-        for (from, to) in files {
-            drop(std::fs::copy(from, logs.join(to)));
-        }
-        drop(std::fs::write(logs.join("nydusd.log"), self.node.nydusd_log()));
+/// Copies the logs of a node, and of the registry beside it, to `logs`.
+pub(crate) fn keep_logs(node: &Node, logs: &Path) {
+    let files = [
+        ("p2p.log", "nydus-p2p.log"),
+        ("snapshotter.log", "snapshotter.log"),
+        ("ctd/containerd.log", "containerd.log"),
+        ("../registry/registry.log", "registry.log"),
+    ];
+    for (from, to) in files {
+        drop(std::fs::copy(node.dir.join(from), logs.join(to)));
     }
+    drop(std::fs::write(logs.join("nydusd.log"), node.nydusd_log()));
 }
 
 /// Removes a container. Errors are ignored, because dropping the node removes it too.

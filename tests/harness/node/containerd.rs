@@ -113,6 +113,14 @@ impl Containerd {
         command
     }
 
+    /// Returns a `ctr` command that is ended after this time.
+    pub fn limited_ctr(&self, seconds: u64) -> Command {
+        let ctr = self.ctr();
+        let mut command = Command::new("timeout");
+        command.args(["-k", "1", &seconds.to_string()]).arg(ctr.get_program()).args(ctr.get_args());
+        command
+    }
+
     /// Returns the output of `containerd --version`, reduced to the version.
     pub fn version(&self) -> String {
         let line = run(Command::new(&self.binary).arg("--version")).unwrap_or_default();
@@ -134,15 +142,27 @@ impl Containerd {
         outcome
     }
 
+    /// Removes all containers, and the images and leases of CRI's namespace, and collects the garbage.
+    pub fn remove_everything(&self) -> Result<()> {
+        self.remove_containers()?;
+        let ctr = |words: &[&str]| run(self.limited_ctr(60).args(["-n", "k8s.io"]).args(words));
+        for kind in ["images", "leases"] {
+            for name in ctr(&[kind, "ls", "-q"])?.split_whitespace() {
+                ctr(&[kind, "rm", name])?;
+            }
+        }
+        // A synchronous removal ensures that garbage collection has run after all the others.
+        let last = ctr(&["leases", "create"])?;
+        ctr(&["leases", "rm", "--sync", last.trim()]).map(drop)
+    }
+
     fn remove_listed(&self) -> Result<()> {
         let mut outcome = Ok(());
         for namespace in run(self.ctr().args(["namespaces", "ls", "-q"]))?.split_whitespace() {
             for (kind, end) in [("tasks", &["rm", "-f"][..]), ("containers", &["rm"])] {
                 for name in run(self.ctr().args(["-n", namespace, kind, "ls", "-q"]))?.split_whitespace() {
                     // `ctr` hangs if it misses the exit event of the process.
-                    let mut command = Command::new("timeout");
-                    command.arg("20").arg(self.binary.with_file_name("ctr")).arg("-a").arg(&self.socket);
-                    let ended = run(command.args(["-n", namespace, kind]).args(end).arg(name));
+                    let ended = run(self.limited_ctr(20).args(["-n", namespace, kind]).args(end).arg(name));
                     outcome = outcome.and(ended.map(drop));
                 }
             }

@@ -141,6 +141,11 @@ mod message {
         pub(super) id: String,
     }
     #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Sandboxes {
+        #[prost(message, repeated, tag = "1")]
+        pub(super) items: Vec<Id>,
+    }
+    #[derive(Clone, PartialEq, Message)]
     pub(super) struct ContainerMetadata {
         #[prost(string, tag = "1")]
         pub(super) name: String,
@@ -213,6 +218,11 @@ impl Container {
     /// Returns the container ID.
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns where its root is mounted while it runs, given the directory of its containerd.
+    pub fn root(&self, containerd: &Path) -> PathBuf {
+        containerd.join("state/io.containerd.runtime.v2.task/k8s.io").join(&self.id).join("rootfs")
     }
 }
 
@@ -395,6 +405,17 @@ impl Cri {
             ("RemovePodSandbox", &container.sandbox),
         ] {
             let _: message::Empty = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes all pods, also those whose container has failed to start.
+    pub async fn remove_pods(&self) -> Result<()> {
+        let pods: message::Sandboxes = self.call("RuntimeService", "ListPodSandbox", message::Empty {}).await?;
+        for pod in pods.items {
+            for verb in ["StopPodSandbox", "RemovePodSandbox"] {
+                let _: message::Empty = self.call("RuntimeService", verb, pod.clone()).await?;
+            }
         }
         Ok(())
     }

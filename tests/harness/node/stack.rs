@@ -153,9 +153,8 @@ impl Stack {
 
     /// Returns a `ctr` command in CRI's namespace, with a timeout of one minute.
     pub fn ctr(&self) -> Command {
-        let ctr = self.containerd.ctr();
-        let mut command = Command::new("timeout");
-        command.args(["-k", "1", "60"]).arg(ctr.get_program()).args(ctr.get_args()).args(["-n", NAMESPACE]);
+        let mut command = self.containerd.limited_ctr(60);
+        command.args(["-n", NAMESPACE]);
         command
     }
 
@@ -174,17 +173,7 @@ impl Stack {
 
     /// Removes all containers, images and leases, and waits for one round of garbage collection.
     pub fn remove_everything(&self) -> Result<()> {
-        self.containerd.remove_containers()?;
-        let list = |what: &str| run(self.ctr().args([what, "ls", "-q"]));
-        for image in list("images")?.split_whitespace() {
-            run(self.ctr().args(["images", "rm", image]))?;
-        }
-        for lease in list("leases")?.split_whitespace() {
-            run(self.ctr().args(["leases", "rm", lease]))?;
-        }
-        // A synchronous removal ensures that garbage collection has run after all the others.
-        let last = run(self.ctr().args(["leases", "create"]))?;
-        run(self.ctr().args(["leases", "rm", "--sync", last.trim()])).map(drop)
+        self.containerd.remove_everything()
     }
 
     /// Lists the snapshots directly from the snapshotter, bypassing containerd.

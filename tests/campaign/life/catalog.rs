@@ -1,0 +1,177 @@
+//! The images of a life, each with the tree that its container has on overlayfs.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Result, ensure};
+use nydus_tests::image::rawtar::{empty, file, tar};
+use nydus_tests::image::signed::{Key, push_as_zstd};
+use nydus_tests::image::tree::{self, Table};
+use nydus_tests::image::versions::Version;
+use nydus_tests::image::{self, Layer, debian, estargz, smoke};
+use nydus_tests::node::Setup;
+use nydus_tests::node::cri::Cri;
+use nydus_tests::process::{nydusify, run};
+use nydus_tests::scratch::Scratch;
+use serde_json::json;
+
+const VERSIONS: u64 = 3;
+pub(super) const IDLE: &[&str] = &["/bin/sleep", "1000000"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Ordinary,
+    Converted,
+    ConvertedV5,
+    Reference,
+    Attached,
+    Estargz,
+    Signed,
+    SignedZstd,
+}
+
+impl Kind {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Ordinary,
+        Self::Converted,
+        Self::ConvertedV5,
+        Self::Reference,
+        Self::Attached,
+        Self::Estargz,
+        Self::Signed,
+        Self::SignedZstd,
+    ];
+}
+
+pub(super) struct Image {
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    /// Set if containerd can import it.
+    pub(super) archive: Option<PathBuf>,
+    tree: Table,
+}
+
+pub(super) struct Catalog {
+    pub(super) images: Vec<Image>,
+    pub(super) key: Key,
+    /// In seconds since 1970. A later time is not from a layer: containerd or runc has made or changed that file.
+    published: i64,
+}
+
+impl Catalog {
+    /// The last version has a base of its own. The images of a version share a layer, most of whose files the others have too.
+    pub(super) async fn publish(scratch: &Scratch, setup: &Setup) -> Result<Self> {
+        let published = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
+        let mut catalog = Self { images: Vec::new(), key: Key::generate(&scratch.dir("key")?)?, published };
+        let pause = debian::pause(&scratch.dir("pause")?)?;
+        image::push(&image::client(&setup.registry)?, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]}))
+            .await?;
+        let control = setup.plain_containerd(&scratch.dir("control")?)?;
+        let cri = Cri::connect(&control.socket, &scratch.dir("control/pods")?).await?;
+        let has_transfer_service = !control.version().trim_start_matches('v').starts_with("1.");
+
+        let mut base = smoke::tars()?;
+        let mut files = Version::new(0, 12, 200_000);
+        for version in 1..=VERSIONS {
+            files = files.changed(version, 3);
+            if version == VERSIONS {
+                base.insert(0, tar(&[empty("rebuilt")]));
+            }
+            for kind in Kind::ALL {
+                let own = format!("{kind:?}-{version}");
+                let top = tar(&[file("etc/replaced", &own), empty(format!("data/small/.wh.f00{version}"))]);
+                let tars = [base.clone(), vec![files.tar(), top]].concat();
+                let (source, name) = catalog.push(kind, version, &tars, &setup.registry, &scratch.dir("work")?).await?;
+
+                cri.pull(&source).await?;
+                let container = cri.start(&own, &source, IDLE).await?;
+                let tree = read_tree(&container.root(&control.dir))?;
+                ensure!(tree.contains_key(Path::new("bin/busybox")), "the container of {source} has no files");
+                cri.remove(container).await?;
+
+                let is_importable = match kind {
+                    Kind::Converted | Kind::ConvertedV5 => has_transfer_service,
+                    // Its archive would lack the original layers.
+                    Kind::Reference => false,
+                    _ => true,
+                };
+                let archive = is_importable.then(|| scratch.path().join(format!("{own}.tar")));
+                if let Some(archive) = &archive {
+                    run(control.ctr().args(["content", "fetch", "--plain-http", &name]))?;
+                    // Through that service, ctr may exit before it has written all of the archive.
+                    let local = has_transfer_service.then_some("--local");
+                    run(control.ctr().args(["images", "export"]).args(local).arg(archive).arg(&name))?;
+                }
+                catalog.images.push(Image { kind, name, archive, tree });
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// Returns the names for overlayfs and for Shoal.
+    async fn push(
+        &self,
+        kind: Kind,
+        version: u64,
+        tars: &[Vec<u8>],
+        host: &str,
+        work: &Path,
+    ) -> Result<(String, String)> {
+        let client = image::client(host)?;
+        let mut repository = format!("{kind:?}").to_lowercase();
+        if kind == Kind::SignedZstd {
+            // Its tag is fixed.
+            repository += &version.to_string();
+        }
+        let compress = |tar: &Vec<u8>| match kind {
+            Kind::Estargz => estargz::layer(tar, 1 << 20),
+            _ => Layer::seekable(tar),
+        };
+        let layers = tars.iter().map(compress).collect::<Result<Vec<_>>>()?;
+        image::push(&client, &repository, &version.to_string(), &layers, json!({"Env": ["PATH=/bin"]})).await?;
+
+        let source = format!("{host}/{repository}:{version}");
+        let convert = |flags: &[&str]| {
+            let target = format!("{source}-nydus");
+            run(nydusify("convert", &source, &target, work)?.args(flags))?;
+            anyhow::Ok(target)
+        };
+        let name = match kind {
+            Kind::Ordinary | Kind::Estargz | Kind::Signed => source.clone(),
+            Kind::Converted => convert(&[])?,
+            Kind::ConvertedV5 => convert(&["--fs-version", "5"])?,
+            Kind::Reference => convert(&["--oci-ref"])?,
+            Kind::Attached => {
+                convert(&["--with-referrer"])?;
+                source.clone()
+            }
+            Kind::SignedZstd => {
+                push_as_zstd(&client, &repository, &version.to_string()).await?;
+                format!("{host}/{repository}:zstd")
+            }
+        };
+        if matches!(kind, Kind::Signed | Kind::SignedZstd) {
+            self.key.index(&name)?;
+        }
+        Ok((source, name))
+    }
+
+    /// Reads all of a container's tree, and fails unless it is as on overlayfs.
+    pub(super) fn compare(&self, image: &Image, root: &Path) -> Result<()> {
+        let mut differences = tree::differences(&read_tree(root)?, &image.tree, |_, found, expected| {
+            if expected.mtime.0 >= self.published {
+                found.mtime = expected.mtime;
+            }
+        });
+        differences.truncate(5);
+        ensure!(differences.is_empty(), "it differs from overlayfs: {differences:#?}");
+        Ok(())
+    }
+}
+
+fn read_tree(root: &Path) -> Result<Table> {
+    let mut tree = tree::read(root)?;
+    // A lazy eStargz image lacks it: see the guarantee V3.
+    tree.remove(Path::new("stargz.index.json"));
+    Ok(tree)
+}

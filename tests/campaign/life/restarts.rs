@@ -1,0 +1,107 @@
+//! The restarts of a life, and the failures that they excuse.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+
+use anyhow::Result;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nydus_test_support::wait;
+use nydus_tests::node::Node;
+use nydus_tests::process::{bin, run};
+use nydusd::failover::HolderClient;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Restart {
+    Containerd(Signal),
+    Snapshotter(Signal),
+    Mirror(Signal),
+    NydusdKilled,
+    NydusdReplaced,
+}
+
+/// The times in which containerd or the snapshotter is down. Only then may a call to containerd fail, and a read never may.
+#[derive(Debug, Default)]
+pub(super) struct Outages {
+    /// Counts their beginnings and ends, and so is odd during one.
+    edges: AtomicU64,
+    containerd: RwLock<()>,
+}
+
+impl Outages {
+    /// Runs `call`; returns its result, and whether it has met an outage.
+    pub(super) fn observe<T>(&self, call: impl FnOnce() -> T) -> (T, bool) {
+        let before = self.edges.load(Ordering::SeqCst);
+        let result = call();
+        (result, before % 2 == 1 || before != self.edges.load(Ordering::SeqCst))
+    }
+
+    /// A containerd that ends while it starts or stops a container leaks the shim, with any snapshotter.
+    pub(super) fn keep_containerd(&self) -> RwLockReadGuard<'_, ()> {
+        self.containerd.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn during(&self, node: &mut Node, restart: impl FnOnce(&mut Node) -> Result<()>) -> Result<()> {
+        self.edges.fetch_add(1, Ordering::SeqCst);
+        restart(node)?;
+        // containerd connects with a backoff.
+        let snapshots = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+        wait::until_ok("containerd's connection to the snapshotter", || snapshots("prepare"))?;
+        snapshots("rm")?;
+        self.edges.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+impl Restart {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Containerd(Signal::SIGTERM),
+        Self::Containerd(Signal::SIGKILL),
+        Self::Snapshotter(Signal::SIGTERM),
+        Self::Snapshotter(Signal::SIGKILL),
+        Self::Mirror(Signal::SIGTERM),
+        Self::Mirror(Signal::SIGKILL),
+        Self::NydusdKilled,
+        Self::NydusdReplaced,
+    ];
+
+    pub(super) fn apply(self, node: &mut Node, outages: &Outages) -> Result<()> {
+        match self {
+            Self::Containerd(signal) => {
+                let _alone = outages.containerd.write().unwrap_or_else(PoisonError::into_inner);
+                outages.during(node, |node| {
+                    node.containerd.process.end(signal)?;
+                    node.containerd.restart()
+                })
+            }
+            Self::Snapshotter(signal) => outages.during(node, |node| {
+                node.snapshotter.end(signal)?;
+                node.restart_snapshotter()
+            }),
+            Self::Mirror(signal) => {
+                node.mirror.end(signal)?;
+                node.mirror.restart()
+            }
+            Self::NydusdKilled => {
+                let (_, pid) = serving(node, None)?;
+                kill(pid, Signal::SIGKILL)?;
+                serving(node, Some(pid)).map(drop)
+            }
+            Self::NydusdReplaced => {
+                let (holder, pid) = serving(node, None)?;
+                holder.replace(&bin("nydusd")?)?;
+                serving(node, Some(pid)).map(drop)
+            }
+        }
+    }
+}
+
+/// Waits until a nydusd other than `ended` serves.
+fn serving(node: &Node, ended: Option<Pid>) -> Result<(HolderClient, Pid)> {
+    wait::until("a nydusd that serves", || {
+        let holder = HolderClient::of(node.nydusd_sockets().first()?);
+        let status = holder.status().ok()?;
+        let pid = Pid::from_raw(status.pid?);
+        (status.serving && Some(pid) != ended).then_some((holder, pid))
+    })
+}
