@@ -7,12 +7,12 @@ MACHINE := $(shell uname -m)
 PACKAGED := $(subst amd64,x86_64,$(subst arm64,aarch64,$(or $(ARCHITECTURES),$(MACHINE))))
 PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
 deb dist image: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
-# Programs written against these crates at this commit must keep compiling.
-RELEASED := a148f01
+# The last release. Its nodes can be upgraded, and programs written against these crates of it must keep compiling.
+RELEASED := 6626c7d
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients build portable deb dist image demo quick test test-k8s test-vm test-all soak bench check clean
+.PHONY: help setup clients build portable deb dist image demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
@@ -20,7 +20,7 @@ help:
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
 	@echo 'make test-vm   the packages on stock kernels and on arm64, in emulated machines; MACHINES="6.1 arm64" selects'
-	@echo 'make test-all  all tests, the long ones too; a summary at the end'
+	@echo 'make test-all  all tests, in stages; continues where it was stopped. STAGES="quiet life" selects, and `make test-table` shows the results'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (hours; ONLY=PART selects)'
 	@echo 'make check     format, lints, documents, licenses, each crate alone, and the released API'
@@ -58,7 +58,8 @@ demo:
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
 	$(TARGET)/demo/shoal-demo
 
-quick test test-all: export PATH := $(PATH):$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients/helm/bin
+CLIENTS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients
+quick test check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin
 
 quick: clients
 	cargo fmt --all -- --check
@@ -68,6 +69,10 @@ quick: clients
 test: clients
 	cargo fmt --all -- --check
 	tests/run.py
+	@$(MAKE) --no-print-directory test-runner
+
+test-runner:
+	timeout 3600 python3 -m unittest discover --start-directory tests/runner --top-level-directory tests
 
 # Scenes and variables: see the top of the script.
 test-k8s: setup
@@ -76,9 +81,12 @@ test-k8s: setup
 test-vm:
 	tests/vm/run.sh $(MACHINES)
 
-# Steps and logs: see the top of the script.
-test-all: clients
-	tests/all.sh
+# The list is in tests/runner/stages.py.
+test-all: setup
+	tests/all.py $(STAGES)
+
+test-table:
+	@tests/all.py --table
 
 # Times and steps can be changed: see the top of the script.
 soak: setup
@@ -89,18 +97,27 @@ bench: clients
 	cargo build --release --locked --workspace --bins
 	$(TARGET)/release/shoal-bench
 
+check: check-spelling check-code
+
+# $(call with,PROGRAM,COMMAND)
+with = @if command -v $(1) >/dev/null; then $(2); else echo 'skipped: make check needs $(1)'; fi
+
+check-spelling:
+	$(call with,typos,typos)
+
 # cargo-semver-checks would otherwise compile the dependencies anew for each crate.
-check: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
-check:
+check-code: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
+check-code:
 	cargo fmt --all -- --check
-	cargo clippy --workspace --lib --bins --tests -- -D warnings
-	tests/alone.sh
+	# Clippy runs within this build.
+	tests/run.py --list >/dev/null
+	$(call with,cargo-machete,cargo machete)
+	$(call with,cargo-deny,cargo deny check bans licenses sources)
+	$(call with,cargo-deny,if cargo deny fetch db; then cargo deny check advisories; else echo 'skipped: cargo-deny needs its database of advisories'; fi)
 	cargo test --workspace --doc
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
-	@if command -v cargo-deny >/dev/null; then cargo deny check; else echo 'cargo-deny is not installed: skipped'; fi
-	@if command -v cargo-semver-checks >/dev/null; then $(SEMVER) --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %); else echo 'cargo-semver-checks is not installed: skipped'; fi
-	@if command -v typos >/dev/null; then typos; else echo 'typos is not installed: skipped'; fi
-	@if command -v cargo-machete >/dev/null; then cargo machete; else echo 'cargo-machete is not installed: skipped'; fi
+	tests/alone.sh
+	$(call with,cargo-semver-checks,$(SEMVER) --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %))
 
 clean:
 	cargo clean

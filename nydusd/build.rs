@@ -19,12 +19,11 @@ fn main() {
     println!("cargo::rustc-env=SHOAL_PROFILE={}", std::env::var("PROFILE").unwrap_or_default());
     println!("cargo::rerun-if-changed=../nydusd/build.rs");
     // A release build must report its exact commit, which decides whether a running nydusd is upgraded. Debug builds skip this, or every
-    // commit would cause a rebuild.
-    let changes = if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
-        "../.git/logs/HEAD"
-    } else {
-        "../.git/HEAD"
-    };
+    // commit would cause a rebuild. So does the release build of `make test-all`.
+    println!("cargo::rerun-if-env-changed=SHOAL_TEST_BUILD");
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let changes =
+        if is_release && std::env::var_os("SHOAL_TEST_BUILD").is_none() { "../.git/logs/HEAD" } else { "../.git/HEAD" };
     if Path::new(changes).exists() {
         println!("cargo::rerun-if-changed={changes}");
     }

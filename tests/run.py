@@ -5,23 +5,25 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
+from runner.marks import Mark, marked_tests, skipped_checks
+from runner.process import ROOT, output_of, run_limited, run_main
+
 SYSTEM = ROOT / "tests/system"
 # These take longest, and so start first.
 LONGEST = ["system", "backend", "mount", "snapshotter"]
 # The simulator keeps every core busy and has a clock of its own. It runs beside the others, on the time that they leave.
 BACKGROUND = "crowds"
-POLL_SECONDS = 0.5
 # The system tests that read the manual, the chart and the lists of tests.
 DOCUMENT_TESTS = ["manual::", "promises::", "chart::"]
 
@@ -34,11 +36,32 @@ class Program:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class Job:
     program: Program
-    status: int
+    tests: list[str]
+    is_quiet: bool
+
+
+@dataclass(frozen=True)
+class Outcome:
+    job: Job
+    # None if its time was up.
+    status: int | None
     seconds: float
     output: str
+
+    def is_failure(self) -> bool:
+        return self.status != 0 or f"test result: ok. {len(self.job.tests)} passed" not in self.output
+
+    def verdict(self) -> str:
+        if self.status is None:
+            ended = re.findall(r"^test (\S+) .*(?:ok|FAILED)$", self.output, re.MULTILINE)
+            unfinished = [test for test in self.job.tests if test not in ended]
+            return f"FAILED: its time was up with {len(unfinished)} tests unfinished, first {' '.join(unfinished[:4])}"
+        if self.is_failure():
+            return f"FAILED with status {self.status}"
+        skipped = skipped_checks(self.output)
+        return f"{len(skipped)} skipped" if skipped else "green"
 
 
 @dataclass(frozen=True)
@@ -58,13 +81,6 @@ class Selection:
 
     def includes(self, program: Program) -> bool:
         return bool(self.system_filters) if program.name == "system" else program.package in self.packages
-
-
-def output_of(*command: str) -> str:
-    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, errors="surrogateescape")
-    if done.returncode != 0:
-        sys.exit(f"tests: `{' '.join(command)}` has failed")
-    return done.stdout
 
 
 def select(base: str) -> Selection:
@@ -114,71 +130,102 @@ def raise_priority(pid: int) -> None:
             os.sched_setscheduler(int(thread.name), os.SCHED_OTHER, os.sched_param(0))
 
 
-def run(program: Program, arguments: list[str], is_last: threading.Event) -> Outcome:
+def run(job: Job, options: argparse.Namespace, is_last: threading.Event) -> Outcome:
+    program = job.program
     defaults = {"RUST_TEST_THREADS": str(2 * len(os.sched_getaffinity(0))), "PROPTEST_RNG_SEED": "1"}
     # containerd, ctr and the registry have small heaps, and would collect them all the time.
     defaults["GOGC"] = "400"
     environment = {**defaults, **os.environ, "CARGO_MANIFEST_DIR": str(program.package)}
     priority = ["chrt", "--idle", "0"] if program.name == BACKGROUND else []
-    command = [*priority, str(program.path), *arguments]
+    command = [*priority, str(program.path), "--include-ignored", "--exact", *job.tests]
+    command += ["--test-threads=1"] if job.is_quiet else []
+    command += ["--nocapture"] if options.nocapture else []
+
+    def on_poll(pid: int) -> None:
+        if priority and is_last.is_set():
+            raise_priority(pid)
+
     start = time.monotonic()
-    # A file, which can be followed, and which a daemon that outlives its test cannot keep from ending.
-    with tempfile.NamedTemporaryFile("w+", prefix=f"shoal-{program.name}-", suffix=".log", errors="replace") as log:
+    with tempfile.NamedTemporaryFile("a+", prefix=f"shoal-{program.name}-", suffix=".log", errors="replace") as log:
         print(f"tests: {program.name} is running, with its output in {log.name}\n", end="", flush=True)
-        process = subprocess.Popen(command, cwd=program.package, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        while priority and process.poll() is None:
-            if is_last.is_set():
-                raise_priority(process.pid)
-            time.sleep(POLL_SECONDS)
-        status = process.wait()
-        log.seek(0)
-        return Outcome(program, status, time.monotonic() - start, log.read())
+        try:
+            status = run_limited(command, 60 * options.minutes, log, environment, program.package, on_poll)
+        finally:
+            log.seek(0)
+            output = log.read()
+            print(f"tests: {program.name} has ended\n{output}\n", end="", flush=True)
+    return Outcome(job, status, time.monotonic() - start, output)
+
+
+def run_all(jobs: list[Job], options: argparse.Namespace) -> list[Outcome]:
+    is_last = threading.Event()
+    pool = ThreadPoolExecutor(options.jobs)
+    background = ThreadPoolExecutor(1)
+    side_by_side = [job for job in jobs if not job.is_quiet]
+    try:
+        runs = [
+            (background if job.program.name == BACKGROUND else pool).submit(run, job, options, is_last)
+            for job in side_by_side
+        ]
+        pool.shutdown()
+        is_last.set()
+        outcomes = [ended.result() for ended in runs]
+    finally:
+        pool.shutdown(cancel_futures=True)
+        background.shutdown()
+    return outcomes + [run(job, options, is_last) for job in jobs if job.is_quiet]
+
+
+def jobs_of(program: Program, filters: list[str], marks: list[Mark]) -> list[Job]:
+    tests = {name: mark for name, mark in marked_tests(program.path, filters).items() if mark in marks}
+    quiet = [name for name, mark in tests.items() if mark == Mark.QUIET]
+    others = [name for name in tests if name not in quiet]
+    return [job for job in (Job(program, others, is_quiet=False), Job(program, quiet, is_quiet=True)) if job.tests]
+
+
+def parse_options() -> argparse.Namespace:
+    def marks(text: str) -> list[Mark]:
+        return list(Mark) if text == "all" else [Mark(word) for word in text.split(",")]
+
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("filters", nargs="*", help="only the tests whose names contain one of these")
+    add("--skip", action="append", default=[], metavar="FILTER", help="not the tests whose names contain this")
+    add("--marks", type=marks, default="none", metavar="{all|none,slow,tool,quiet}", help="the tests with these marks (default: none)")
+    add("--programs", default=".*", metavar="REGEX", help="only the test programs with such a name")
+    add("--since", metavar="COMMIT", help="only the crates with files that differ from this commit")
+    add("--jobs", type=int, default=2, help="test programs at a time, besides the simulator (default: %(default)s)")
+    add("--minutes", type=float, default=45, help="the time limit of each test program (default: %(default)s)")
+    add("--nocapture", action="store_true", help="also show what passing tests print")
+    add("--list", action="store_true", help="build the tests, and only list them")
+    return parser.parse_intermixed_args()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--since", metavar="COMMIT", help="test only the crates with files that differ from this commit")
-    parser.add_argument("--jobs", type=int, default=2, help="test programs at a time, besides the simulator (default: %(default)s)")
-    parser.add_argument("arguments", nargs="*", help="filters for each test program, and after -- its flags")
-    options = parser.parse_args()
-
+    options = parse_options()
     selection = select(options.since) if options.since else None
     if selection and not (selection.packages or selection.system_filters):
         print(f"tests: no file differs from {options.since}; name an earlier commit, as in `make quick SINCE=HEAD~`")
         return 0
-    programs = build(selection.cargo_flags() if selection else ["--tests"])
-    programs = [program for program in programs if selection is None or selection.includes(program)]
-    if not programs:
-        sys.exit("tests: the changed crates have no tests of their own; run `make test`")
-    filters = {"system": selection.system_filters} if selection else {}
+    jobs: list[Job] = []
+    for program in build(selection.cargo_flags() if selection else ["--tests"]):
+        if re.fullmatch(options.programs, program.name) and (selection is None or selection.includes(program)):
+            changed = selection.system_filters if selection and program.name == "system" else []
+            filters = changed + options.filters + [f"--skip={text}" for text in options.skip]
+            jobs += jobs_of(program, filters, options.marks)
+    if not jobs:
+        sys.exit("tests: no test is selected; `tests/run.py --marks all FILTER` includes the marked ones")
+    if options.list:
+        print("\n".join(f"{job.program.name} {test}" for job in jobs for test in job.tests))
+        return 0
 
-    outcomes: list[Outcome] = []
-    pool = ThreadPoolExecutor(options.jobs)
-    background = ThreadPoolExecutor(1)
-    is_last = threading.Event()
-    if len(programs) == 1:
-        is_last.set()
-    try:
-        runs = []
-        for program in programs:
-            executor = background if program.name == BACKGROUND else pool
-            runs.append(executor.submit(run, program, filters.get(program.name, []) + options.arguments, is_last))
-        for ended in as_completed(runs):
-            outcomes.append(ended.result())
-            if len(outcomes) == len(programs) - 1:
-                is_last.set()
-            print(f"tests: {outcomes[-1].program.name} has ended\n{outcomes[-1].output}", flush=True)
-    finally:
-        pool.shutdown(cancel_futures=True)
-        background.shutdown()
-    for outcome in sorted(outcomes, key=lambda it: (it.status != 0, it.seconds)):
-        verdict = "green" if outcome.status == 0 else f"FAILED with status {outcome.status}"
-        print(f"program {outcome.program.name:20} {outcome.seconds:5.0f} s  {verdict}")
-    return int(any(outcome.status != 0 for outcome in outcomes))
+    outcomes = run_all(jobs, options)
+    for check in skipped_checks("\n".join(outcome.output for outcome in outcomes)):
+        print(f"skipped: {check}")
+    for outcome in sorted(outcomes, key=lambda it: (it.is_failure(), it.seconds)):
+        print(f"program {outcome.job.program.name:20} {outcome.seconds:5.0f} s  {outcome.verdict()}")
+    return int(any(outcome.is_failure() for outcome in outcomes))
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit("tests: interrupted")
+    run_main(main)

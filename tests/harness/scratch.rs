@@ -13,9 +13,9 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Creates a directory below `/tmp`.
+    /// Creates a directory below `TMPDIR`, which `tests/run.py` removes even if the test was killed.
     pub fn new(purpose: &str) -> io::Result<Self> {
-        let dir = tempfile::Builder::new().prefix(&format!("shoal-{purpose}-")).tempdir_in("/tmp")?;
+        let dir = tempfile::Builder::new().prefix(&format!("shoal-{purpose}-")).tempdir()?;
         Ok(Self { path: dir.keep() })
     }
 

@@ -4,6 +4,7 @@
 //! returns; with `CI` set, the test fails.
 
 use std::fmt::Display;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 /// A requirement that a machine may not meet.
@@ -47,9 +48,10 @@ pub fn skip(need: impl Display) {
 }
 
 /// Like [`skip`], but passes under `CI`. Only for what `tests/setup.sh` cannot provide on Debian 12.
-#[expect(clippy::print_stdout, reason = "the test runner shows it with the test")]
 pub fn skip_optional(need: impl Display) {
-    println!("skipped: needs {need}");
+    let line = format!("\nskipped: {} needs {need}\n", std::thread::current().name().unwrap_or("a test"));
+    // What a passing test prints with `eprintln!` is captured, and never shown.
+    std::io::stderr().write_all(line.as_bytes()).expect("standard error is open");
 }
 
 impl Need {

@@ -63,7 +63,7 @@ fn crowd_reads_registry_once() {
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn crowd_of_1000_reads_registry_once() {
     assert_limits(&Scenario::crowd(1000), 3, CROWD);
 }
@@ -83,13 +83,13 @@ fn killed_homes_bound_egress() {
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn killed_homes_of_1000_bound_egress() {
     homes_die(1000, 1);
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn join_storm_to_1000_meets_limits() {
     let storm = named(1000, "join storm");
     assert_limits(&storm, 1, Limits::of(&storm));
@@ -107,7 +107,7 @@ fn all_scenarios_meet_limits() {
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn all_scenarios_of_100_meet_limits() {
     all_scenarios(100, 1);
 }
@@ -124,7 +124,7 @@ fn slow_links_and_cpus_bound_egress() {
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn slow_links_of_32_bound_egress() {
     on_shared_processors(32, 3);
 }
@@ -284,7 +284,7 @@ fn sole_reader_of_an_object_store_opens_many_ranges() {
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 fn crowd_fills_links_of_25_gigabits() {
     let scenario = Scenario::cloud(32, 4096);
     for (_, outcome) in assert_limits(&scenario, 1, Limits::of(&scenario)) {

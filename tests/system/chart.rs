@@ -162,6 +162,7 @@ fn bad_values_are_refused_by_name() {
 }
 
 #[test]
+#[ignore = "tool: promtool"]
 fn alerts_fire_for_their_causes_only() -> Result<()> {
     let Some(promtool) = program("promtool") else {
         skip_optional("promtool");

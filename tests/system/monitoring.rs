@@ -153,7 +153,7 @@ fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts Prometheus, and waits for its scrapes"]
+#[ignore = "tool: Prometheus"]
 async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
     let Some(prometheus) = program("prometheus").filter(|_| can_run()) else {
         skip_optional("prometheus");

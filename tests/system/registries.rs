@@ -206,7 +206,7 @@ async fn failed_helper_is_blamed_and_not_the_password() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "waits for a helper that takes 8 s"]
+#[ignore = "slow: waits for a helper that takes 8 s"]
 async fn slow_helper_is_waited_for() -> Result<()> {
     Fixture::new(1).await?.convert_with_helper("sleep 8; secret=secret").map(drop)
 }

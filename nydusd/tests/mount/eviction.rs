@@ -145,7 +145,7 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
 }
 
 #[test]
-#[ignore = "needs SHOAL_RELEASED, a nydusd of d2a6b1c: make test-all builds it"]
+#[ignore = "tool: SHOAL_RELEASED, a nydusd of d2a6b1c"]
 fn released_cache_is_evicted_and_rolled_back() {
     let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
     if !can_mount() || !has_programs(&[&released]) {

@@ -72,7 +72,7 @@ fn parked_reads_block_nothing_and_survive_failover() {
 }
 
 #[test]
-#[ignore = "needs SHOAL_RELEASED, a nydusd of layout 1: make test-all builds it"]
+#[ignore = "tool: SHOAL_RELEASED, a nydusd of layout 1"]
 fn layout_1_upgrade_and_rollback_lose_no_request() {
     let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
     if !can_mount() || !has_programs(&[&released]) {

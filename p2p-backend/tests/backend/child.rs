@@ -64,4 +64,7 @@ pub(crate) fn succeeded(output: &Output) {
     let stdout = text(&output.stdout);
     // A name that matches no test succeeds too.
     assert!(output.status.success() && stdout.contains("running 1 test"), "{stdout}\n{}", text(&output.stderr));
+    for line in text(&output.stderr).lines().filter(|line| line.starts_with("skipped: ")) {
+        nydus_test_support::needs::skip_optional(line.split_once(" needs ").map_or(line, |(_, need)| need));
+    }
 }

@@ -47,7 +47,7 @@ fn pull_of_blob_without_size_waits_too() {
 }
 
 #[test]
-#[ignore = "its reads must fit into the first 3 s of a node"]
+#[ignore = "quiet: its reads must fit into the first 3 s of a node"]
 fn lazy_read_and_its_prefetch_pass_a_waiting_pull() {
     let registry = MockRegistry::start();
     let path = registry.blob("some/repo", &random_bytes(3 << 20));

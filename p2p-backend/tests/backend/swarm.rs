@@ -64,6 +64,7 @@ fn simultaneous_nodes_fetch_blob_once() {
 }
 
 #[test]
+#[ignore = "slow: takes a minute or more"]
 fn unranged_blob_leaves_registry_once() {
     let content = random_bytes(60_000_000);
     let path = blob_path("some/repo", &content);
@@ -148,7 +149,7 @@ fn killed_node_fails_no_other_read() {
 }
 
 #[test]
-#[ignore = "compares a time with the seconds for which the scheduler would wait"]
+#[ignore = "quiet: compares a time with the seconds for which the scheduler would wait"]
 fn expired_token_ends_the_response() {
     const RENEWED: &str = "Bearer renewed";
     let content = random_bytes(60_000_000);

@@ -161,7 +161,7 @@ async fn renewal_outlasts_restart_of_snapshotter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "its provider takes 15 s"]
+#[ignore = "slow: its provider takes 15 s"]
 async fn slow_provider_is_waited_for() {
     let Some(mut node) = Node::start().await else { return };
     for number in 10..25 {
@@ -173,7 +173,7 @@ async fn slow_provider_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a provider to end unobserved"]
+#[ignore = "slow: waits for a provider to end unobserved"]
 async fn abandoned_request_uses_up_no_credential() {
     let Some(node) = Node::start().await else { return };
     node.rotate(&format!("sleep 2; echo {}", password(2)));
@@ -197,7 +197,7 @@ async fn password_is_renewed_where_the_registry_hides_blobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "tries twelve passwords, a second apart"]
+#[ignore = "slow: tries twelve passwords, a second apart"]
 async fn stale_pull_secrets_do_not_fail_a_read_while_the_provider_lags() {
     let Some(mut node) = Node::start().await else { return };
     for number in 10..25 {
@@ -218,7 +218,7 @@ async fn provider_is_asked_again_where_the_registry_hides_blobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "its provider takes 22 s"]
+#[ignore = "slow: its provider takes 22 s"]
 async fn slow_provider_is_waited_for_where_the_registry_hides_blobs() {
     let Some(node) = Node::start().await else { return };
     node.registry.0.hide_private_content();

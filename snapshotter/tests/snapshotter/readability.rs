@@ -109,7 +109,7 @@ async fn after_a_pull(nydusd: &Path, golden: &Golden) -> (Fixture, MockRegistry)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "its probe must end within 500 ms"]
+#[ignore = "quiet: its probe must end within 500 ms"]
 async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
@@ -131,7 +131,7 @@ async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "its probe must end within 2 s"]
+#[ignore = "quiet: its probe must end within 2 s"]
 async fn refusal_that_comes_too_late_fails_the_next_pull() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();

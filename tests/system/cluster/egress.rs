@@ -200,7 +200,7 @@ async fn kill_registry_after_first_copy(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "quiet: a node without a processor is a slow peer, whose pieces are read again"]
 async fn egress_stays_bounded_under_faults() -> Result<()> {
     let needs = [Need::Program("openssl")];
     if !met(&[NETNS, CONTAINERD, &needs].concat()) {

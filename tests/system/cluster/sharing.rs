@@ -99,6 +99,7 @@ async fn second_node_prefetches_the_first_nodes_start_for_the_next_tag() -> Resu
 }
 
 #[tokio::test]
+#[ignore = "slow: takes a minute or more"]
 async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
     if !met(NEEDS) || !met(&[Need::Program("fincore")]) {
         return Ok(());

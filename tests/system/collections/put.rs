@@ -148,7 +148,7 @@ fn manual_uses_api() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a holder counts as lost after half a minute: make test-all runs it"]
+#[ignore = "slow: a holder counts as lost after half a minute"]
 fn lost_replica_is_replaced() -> Result<()> {
     let (mut site, files) = (Site::new("put-repair")?, model(5, 5 * MIB));
     let [mut one, two, three] = site.cluster(["", "", ""])?;

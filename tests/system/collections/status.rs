@@ -131,7 +131,7 @@ fn only_waits_for_uncached_pieces_are_timed() -> Result<()> {
 }
 
 #[test]
-#[ignore = "it must look before the peer is tried again"]
+#[ignore = "quiet: it must look before the peer is tried again"]
 fn top_names_a_slow_peer() -> Result<()> {
     let mut site = Site::new("slow-peer")?;
     let [reader, slow] = site.cluster(["", ""])?;
@@ -197,7 +197,7 @@ fn preheat_ends_when_its_origin_stays_down() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c: make test-all builds it"]
+#[ignore = "tool: SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c"]
 fn released_node_is_named_as_unsupported() -> Result<()> {
     let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else {
         skip_optional("SHOAL_RELEASED_MIRROR");
@@ -233,7 +233,7 @@ fn rendered(member: &Member) -> Result<String> {
 }
 
 #[test]
-#[ignore = "starts a browser, and waits for a killed node to be dropped"]
+#[ignore = "tool: Chromium"]
 fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
     if program("chromium").is_none() || !met(&[Need::Root]) {
         skip_optional("chromium");

@@ -132,6 +132,7 @@ async fn containerd_export_converts_and_imports() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn imported_image_runs_from_content_store() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());

@@ -252,6 +252,7 @@ fn record(kind: char, permissions: u32, mtime: (i64, i64)) -> Record {
 }
 
 #[test]
+#[ignore = "slow: takes a minute or more"]
 fn random_layers_match_model() -> Result<()> {
     let needs = [Need::Root, Need::Fuse, Need::ErofsFiles, Need::Program("docker-registry")];
     if !met(&needs) || !met(&[Need::Program("fsck.erofs"), Need::Program("python3")]) {

@@ -13,17 +13,19 @@ fn nydusd_kills_are_invisible_to_readers() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: takes a minute or more"]
 fn kills_are_invisible_on_erofs() -> Result<()> {
     run_campaign(&["--erofs", "--pace", "20", "--seconds", "5", "--limit", "120"])
 }
 
 #[test]
+#[ignore = "slow: takes a minute or more"]
 fn quota_of_half_the_files_holds() -> Result<()> {
     run_campaign(&["--quota", "--only", "killed,replaced", "--pace", "30", "--seconds", "60", "--limit", "120"])
 }
 
 #[test]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "quiet: each recovery must end within ten seconds"]
 fn all_faults_keep_reads_correct() -> Result<()> {
     run_campaign(&[])
 }

@@ -264,7 +264,7 @@ async fn clean_up(stack: &Stack) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes, and leaks depend on chance: make test-all"]
+#[ignore = "quiet: its kills are timed by an undisturbed run"]
 async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());

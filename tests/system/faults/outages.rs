@@ -253,6 +253,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: takes a minute or more"]
 async fn container_survives_restarts_during_reads() -> Result<()> {
     if !Fixture::needs_met() {
         return Ok(());

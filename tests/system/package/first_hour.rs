@@ -13,7 +13,7 @@ const MIRROR: &str = "journalctl -o cat -t nydus-p2p";
 const NYDUSD: &str = "cat $ROOT/logs/shared/nydusd.log";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds a package and boots two machines: make test-all"]
+#[ignore = "slow: builds a package and boots two machines"]
 async fn messages_match_snapshot() -> Result<()> {
     let Some(testbed) = Testbed::boot(2).await? else { return Ok(()) };
     let (node, peer) = (&testbed.nodes[0], &testbed.nodes[1]);

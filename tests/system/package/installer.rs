@@ -19,7 +19,7 @@ cp /bin/bash kubelet
 systemd-run --unit kubelet --service-type exec /srv/kubelet -c 'sleep 1d; :' kubelet --config /etc/kubelet.yaml"#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds a package and boots a machine: make test-all"]
+#[ignore = "slow: builds a package and boots a machine"]
 async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
     let node = &testbed.nodes[0];

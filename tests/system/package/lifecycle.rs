@@ -11,13 +11,13 @@ pub(super) const TRACES: &str = r"find /etc /usr/{,local/}{bin,lib,share} /var/l
 const UNITS: &str = "nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds packages and boots a machine: make test-all"]
+#[ignore = "slow: builds packages and boots a machine"]
 async fn deb_upgrades_live_and_purges_cleanly() -> Result<()> {
     lifecycle(Format::Deb).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds packages and boots a machine: make test-all"]
+#[ignore = "slow: builds packages and boots a machine"]
 async fn tarball_upgrades_live_and_purges_cleanly() -> Result<()> {
     lifecycle(Format::Tarball).await
 }

@@ -9,7 +9,7 @@ use super::page::Page;
 use super::testbed::{APP, App, ROOT, Testbed, await_cluster, convert};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds packages and boots three machines: make test-all"]
+#[ignore = "slow: builds packages and boots three machines"]
 async fn manual_commands_work() -> Result<()> {
     let Some(testbed) = Testbed::boot(3).await? else { return Ok(()) };
     let (nodes, page) = (&testbed.nodes[..], Page::read("reference/node.md")?);

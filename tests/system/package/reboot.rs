@@ -91,7 +91,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "boots a machine twice: make test-all"]
+#[ignore = "slow: boots a machine twice"]
 async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("systemctl"), Need::Program("nsenter"), Need::Program("pgrep")]) {
         return Ok(());

@@ -33,7 +33,7 @@ const LOOK: &str = r"stat -c %u:%g /volume /volume/seed; echo >/volume/new
 busybox grep ' / ' /proc/mounts | busybox grep -oE 'nosuid|nodev|noexec|[a-z]+atime|volatile'";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds a package and boots machines: make test-all"]
+#[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn node_keeps_its_settings() -> Result<()> {
     if custom_binaries().is_empty() {
         skip_optional("containerd 1.7 or newer in SHOAL_CONTAINERD");

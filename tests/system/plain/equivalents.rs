@@ -123,7 +123,7 @@ async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "reads more than nydusd keeps in memory: make test-all"]
+#[ignore = "slow: reads more than nydusd keeps in memory"]
 async fn estargz_layer_is_checked_and_read_from_equivalent_without_cache() -> Result<()> {
     let Some(site) = Site::new("plain-uncached")? else { return Ok(()) };
     let data = Content::noise(4, 48 * MIB).bytes();
@@ -148,7 +148,7 @@ async fn estargz_layer_is_checked_and_read_from_equivalent_without_cache() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for reads to stall: make test-all"]
+#[ignore = "slow: waits for reads to stall"]
 async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result<()> {
     let Some(site) = Site::new("plain-original")? else { return Ok(()) };
     let layers = [shell()?, noise("data", 6, 3 * MIB)?];
@@ -169,7 +169,7 @@ async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "outlasts the read's deadline and the holder's patience: make test-all"]
+#[ignore = "slow: outlasts the read's deadline and the holder's patience"]
 async fn deep_read_waits_for_slow_equivalent() -> Result<()> {
     const SIZE: u64 = 24 * MIB;
     const TAIL: u64 = 4096;

@@ -215,7 +215,7 @@ async fn private_image_is_lazy_only_where_nydusd_may_read_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs SHOAL_RELEASED_MIRROR: make test-all"]
+#[ignore = "tool: SHOAL_RELEASED_MIRROR"]
 async fn released_nodes_do_no_harm() -> Result<()> {
     let released = std::env::var_os("SHOAL_RELEASED_MIRROR").context("SHOAL_RELEASED_MIRROR is not set")?;
     let Some(mut site) = Site::new("plain-released")? else { return Ok(()) };

@@ -146,6 +146,7 @@ impl Lab {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn settings_of_overlayfs_apply() -> Result<()> {
     let Some(mut lab) = Lab::new("options", (1, 7), false).await? else { return Ok(()) };
     let section = "[plugins.'io.containerd.snapshotter.v1.overlayfs']\nmount_options = ['volatile', 'nosuid']\nupperdir_label = true\n";
@@ -163,6 +164,7 @@ async fn settings_of_overlayfs_apply() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn handler_with_own_snapshotter_starts_earlier_and_later_images() -> Result<()> {
     const FORMS: [Form; 3] = [Form::Estargz, Form::Signed, Form::SignedZstd];
     let Some(mut lab) = Lab::new("handler", (1, 7), false).await? else { return Ok(()) };
@@ -234,11 +236,13 @@ async fn stored_zstd_layer_replaces_its_chunks_in_outage() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: containerd 2 in SHOAL_CONTAINERD, and runc 1.2"]
 async fn volume_keeps_owners_in_user_namespace() -> Result<()> {
     check_volumes(&[Form::Ordinary, Form::Estargz, Form::Signed, Form::Converted], false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: containerd 2 in SHOAL_CONTAINERD, and runc 1.2"]
 async fn volume_keeps_owners_on_erofs() -> Result<()> {
     if met(&[Need::ErofsFiles]) { check_volumes(&[Form::Converted], true).await } else { Ok(()) }
 }

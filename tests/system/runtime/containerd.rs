@@ -207,6 +207,7 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: nerdctl"]
 async fn nerdctl_runs_both_formats() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());

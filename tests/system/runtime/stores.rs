@@ -93,7 +93,7 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "tool: SeaweedFS"]
 async fn image_is_converted_into_a_real_server_and_runs_from_it() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());

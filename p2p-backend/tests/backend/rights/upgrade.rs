@@ -72,7 +72,7 @@ async fn cached_package_opens_in_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the mirror of commit a148f01"]
+#[ignore = "tool: the mirror of commit a148f01"]
 async fn released_node_is_upgraded_and_is_a_peer() {
     let Some(released) = std::env::var_os(RELEASED) else { return skip(RELEASED) };
     let Some(authority) = isolated_at("rights::upgrade::released_node_is_upgraded_and_is_a_peer").await else { return };

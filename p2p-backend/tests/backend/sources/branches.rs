@@ -40,6 +40,7 @@ fn routes(repository: &str, branch: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: takes a minute or more"]
 fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
     let seed = std::env::var("SHOAL_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = fastrand::Rng::with_seed(seed);

@@ -64,7 +64,7 @@ async fn cluster_reads_a_private_bucket_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "tool: SeaweedFS"]
 async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
     let Some(server) = Seaweed::start().unwrap() else { return };
     let (size, blob) = (40 * MIB + 1, "b".parse::<BlobId>().unwrap());

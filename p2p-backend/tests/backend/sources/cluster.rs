@@ -157,7 +157,7 @@ fn nodes_without_the_source_do_no_harm() {
 }
 
 #[test]
-#[ignore = "needs SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c: make test-all builds it"]
+#[ignore = "tool: SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c"]
 fn released_nodes_do_no_harm() {
     let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else { return skip("SHOAL_RELEASED_MIRROR") };
     assert_others_do_no_harm(|| Command::new(&released));

@@ -60,7 +60,7 @@ fn endless_tree_is_paged_through_the_mirror() {
 }
 
 #[test]
-#[ignore = "hashes and writes 10 GB: make test-all runs it"]
+#[ignore = "slow: hashes and writes 10 GB"]
 fn ten_gigabytes_pass_in_flat_memory() {
     const GB: u64 = 1_000_000_000;
     const BEYOND_TRIM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(7);

@@ -122,7 +122,7 @@ fn crowd_costs_at_most_two_downloads() {
 }
 
 #[test]
-#[ignore = "runs eight nodes and clients, three times: make test-all"]
+#[ignore = "slow: runs eight nodes and clients, three times"]
 fn eight_nodes_cost_at_most_two_downloads() {
     for repository in ["org/model", "org/gated"] {
         assert_crowd_costs_at_most_two(repository, 8, &files(1, 300, |at| 500 + at % 2 * 100_000));

@@ -27,7 +27,7 @@ fn assert_shared(source: String, size: u64, read: impl Fn(&User, &Node)) {
 }
 
 #[test]
-#[ignore = "downloads 91 MB from huggingface.co: make test-all runs it"]
+#[ignore = "tool: downloads 91 MB from huggingface.co"]
 fn real_model_is_shared() {
     let (hub, name) = ("https://huggingface.co", "sentence-transformers/all-MiniLM-L6-v2");
     if !installed() || !is_reachable(&format!("{hub}/api/models/{name}/revision/main")) {
@@ -42,7 +42,7 @@ fn real_model_is_shared() {
 }
 
 #[test]
-#[ignore = "installs numpy and flask from the machine's index: make test-all runs it"]
+#[ignore = "tool: installs numpy and flask from the machine's index"]
 fn real_packages_are_shared() {
     if !installed() {
         return;

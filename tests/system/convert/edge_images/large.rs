@@ -54,7 +54,7 @@ fn many(entries: usize) -> Image {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 async fn many_entries_match_containerd() -> Result<()> {
     let Some(fixture) = Fixture::open("many").await? else { return Ok(()) };
     let entries = if soak() { 1_000_000 } else { 100_000 };
@@ -66,6 +66,7 @@ async fn many_entries_match_containerd() -> Result<()> {
 const MAX_MEMORY: u64 = 88_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: takes a minute or more"]
 async fn many_entries_convert_within_100_mb() -> Result<()> {
     if !met(&[Need::Program("docker-registry")]) {
         return Ok(());
@@ -73,7 +74,7 @@ async fn many_entries_convert_within_100_mb() -> Result<()> {
     let scratch = Scratch::new("memory")?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
     // The documented limit is for 200,000 entries.
-    let number = if std::env::var_os("SHOAL_ALL").is_some() { 200_000 } else { 50_000 };
+    let number = 200_000;
     let mut entries: Vec<Entry> = (0..200).map(|group| dir(format!("d{group:03}"))).collect();
     entries.extend((0..number - 200).map(|i| file(format!("d{:03}/file-{i:06}", i % 200), i.to_string())));
     let data = scratch.path().join("registry/data");
@@ -168,7 +169,7 @@ fn full() -> Layer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make test-all"]
+#[ignore = "slow: takes minutes"]
 async fn full_8_gib_file_matches_containerd() -> Result<()> {
     if !soak() {
         // The sparse file above covers the same size.

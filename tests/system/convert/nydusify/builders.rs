@@ -61,6 +61,7 @@ async fn damage_of_builders_is_explained_or_repaired() -> Result<()> {
 
 /// Runs the commands of the manual's section on builders.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: BuildKit"]
 async fn builders_work_as_the_manual_says() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());

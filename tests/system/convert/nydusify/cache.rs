@@ -97,7 +97,7 @@ async fn cache_replaces_reads_and_tolerates_damage() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures time: make test-all"]
+#[ignore = "quiet: measures time"]
 #[expect(clippy::print_stdout, reason = "the measurement")]
 async fn second_conversion_takes_a_quarter() -> Result<()> {
     if !met(NEEDS) {

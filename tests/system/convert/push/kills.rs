@@ -170,6 +170,7 @@ async fn killed_after(moment: Duration, mut command: Command) -> Result<ExitStat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: takes a minute or more"]
 async fn random_kill_leaves_no_partial_image() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());

@@ -11,7 +11,7 @@ use super::*;
 const WRITER: &str = include_str!("large_layer.py");
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes gigabytes: make test-all"]
+#[ignore = "slow: writes gigabytes"]
 async fn layer_is_indexed_and_started_in_bounded_memory() -> Result<()> {
     let Some(site) = Site::new("signed-large")? else { return Ok(()) };
     let mebibytes = if std::env::var_os("SHOAL_SOAK").is_some() { 10 << 10 } else { 2 << 10 };

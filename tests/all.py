@@ -1,0 +1,47 @@
+#!/usr/bin/env python3
+"""Runs the stages that have not passed on this tree, and prints the table of all. It may be interrupted at any time."""
+
+import argparse
+import fcntl
+import os
+import sys
+from pathlib import Path
+
+from runner.process import ROOT, output_of, run_main
+from runner.results import Results
+from runner.stages import all_stages
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+DIRECTORY = CACHE / "shoal-results"
+
+
+def main() -> int:
+    stages = all_stages()
+    names = [stage.name for stage in stages]
+    parser = argparse.ArgumentParser(description=__doc__, epilog=f"Stages: {' '.join(names)}")
+    parser.add_argument("names", nargs="*", metavar="STAGE", help="run these, whatever their last results are")
+    parser.add_argument("--table", action="store_true", help="run nothing")
+    options = parser.parse_args()
+    for name in set(options.names) - set(names):
+        parser.error(f"there is no stage {name}; there are: {' '.join(names)}")
+    named = [stages[names.index(name)] for name in options.names]
+
+    os.environ.setdefault("K8S_TOOLS", str(ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "k8s-tools"))
+    os.environ["PATH"] += f":{CACHE}/shoal-clients/helm/bin"
+    results = Results(ROOT, DIRECTORY)
+    if not options.table:
+        DIRECTORY.mkdir(parents=True, exist_ok=True)
+        with (DIRECTORY / "lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                sys.exit("tests: another run of the stages needs this machine; `make test-table` shows how far it is")
+            for stage in named or results.pending(stages):
+                results.run(stage)
+    changes = ", with changes" if output_of("git", "status", "--porcelain") else ""
+    print(f"\ncommit {output_of('git', 'rev-parse', '--short', 'HEAD').strip()}{changes}\n{results.table(stages)}")
+    return int(bool(results.pending(named or stages)))
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,1 @@
+"""What tests/run.py and tests/all.py are made of."""

@@ -1,0 +1,140 @@
+"""Runs a command with a time limit, and removes the processes, mounts and temporary files that it leaves."""
+
+import contextlib
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import IO
+
+ROOT = Path(__file__).resolve().parents[2]
+# For a command to end by itself after SIGTERM. A lab is taken down in this time.
+GRACE_SECONDS = 60
+POLL_SECONDS = 0.5
+
+_is_interrupted = threading.Event()
+
+
+def run_main(main: Callable[[], int]) -> None:
+    """Makes the usual signals end the commands of all threads. A second signal does not disturb that."""
+
+    def interrupt(*_: object) -> None:
+        if not _is_interrupted.is_set():
+            _is_interrupted.set()
+            raise KeyboardInterrupt
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        # As under nohup.
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, interrupt)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("tests: interrupted")
+
+
+def output_of(*command: str, cwd: Path = ROOT) -> str:
+    done = subprocess.run(command, cwd=cwd, stdout=subprocess.PIPE, text=True, errors="surrogateescape")
+    if done.returncode != 0:
+        sys.exit(f"tests: `{' '.join(command)}` has failed")
+    return done.stdout
+
+
+def run_limited(
+    command: Sequence[str],
+    seconds: float,
+    log: IO[str],
+    environment: Mapping[str, str],
+    cwd: Path = ROOT,
+    on_poll: Callable[[int], None] = lambda pid: None,
+) -> int | None:
+    """Returns the status, or None if the time was up. The log is a file: a daemon could keep a pipe from ending."""
+    # Daemons leave their parents and sessions, but keep their environment.
+    tag = f"SHOAL_RUN_{secrets.token_hex(8)}"
+    with _temporary_directory(keep="SHOAL_KEEP" in environment) as directory:
+        process = subprocess.Popen(
+            ["setpriv", "--pdeathsig", "TERM", *command],
+            cwd=cwd,
+            env={**environment, tag: "1", "TMPDIR": str(directory)},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+        deadline = time.monotonic() + seconds
+        try:
+            while time.monotonic() < deadline:
+                if _is_interrupted.is_set():
+                    raise KeyboardInterrupt
+                on_poll(process.pid)
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    return process.wait(POLL_SECONDS)
+            return None
+        finally:
+            _end(process, tag)
+
+
+def _end(process: subprocess.Popen[bytes], tag: str) -> None:
+    # Found first: a container has another environment, and is an orphan once its parent has ended.
+    family = _open_family(tag)
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGTERM)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(GRACE_SECONDS)
+    # Again and again, since nydusd and its holder restart each other. One that waits for a dead disk may never end.
+    deadline = time.monotonic() + GRACE_SECONDS
+    while family:
+        for descriptor in family:
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+            os.close(descriptor)
+        family = _open_family(tag) if time.monotonic() < deadline else []
+    process.poll()
+
+
+def _open_family(tag: str) -> list[int]:
+    """Returns descriptors of the processes with this variable, and of their descendants."""
+    family: set[int] = set()
+    parents: dict[int, int] = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        # Processes end at any time, and those of other users cannot be read.
+        with contextlib.suppress(OSError):
+            parents[int(path.name)] = int((path / "stat").read_bytes().rpartition(b") ")[2].split()[1])
+            if f"{tag}=1".encode() in (path / "environ").read_bytes().split(b"\0"):
+                family.add(int(path.name))
+    while children := {pid for pid, parent in parents.items() if parent in family} - family:
+        family |= children
+    descriptors: list[int] = []
+    for pid in family:
+        with contextlib.suppress(ProcessLookupError):
+            descriptors.append(os.pidfd_open(pid))
+    return descriptors
+
+
+@contextlib.contextmanager
+def _temporary_directory(keep: bool) -> Iterator[Path]:
+    # A short name, because it holds Unix sockets.
+    directory = Path(output_of("mktemp", "-d", "/tmp/t-XXX").strip())
+    directory.chmod(0o1777)
+    try:
+        yield directory
+    finally:
+        for point in reversed(_mounts_below(directory)):
+            # It may have gone with another one. What stays is reported below.
+            subprocess.run(["umount", "--lazy", "--no-canonicalize", point], stderr=subprocess.DEVNULL)
+        if _mounts_below(directory):
+            print(f"tests: cannot unmount everything below {directory}, which is kept", file=sys.stderr)
+        elif not keep:
+            subprocess.run(["rm", "-rf", directory])
+
+
+def _mounts_below(directory: Path) -> list[bytes]:
+    points = (line.split(b" ")[4] for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    below = (point for point in points if point.startswith(bytes(directory) + b"/"))
+    return [re.sub(rb"\\(\d{3})", lambda escape: bytes([int(escape[1], 8)]), point) for point in below]

@@ -1,0 +1,126 @@
+"""Runs stages, and keeps each result under the fingerprint of what was tested."""
+
+import hashlib
+import json
+import os
+import sys
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from .marks import skipped_checks
+from .process import output_of, run_limited
+from .tree import Part, Tree
+
+# These only end a hang. A stage is meant to take 25 minutes at most.
+STAGE_SECONDS = 60 * 60
+PREPARATION_SECONDS = 120 * 60
+# Variables that select tests or programs, or rewrite expectations. With one of them a stage would not be that stage.
+WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS")
+
+
+@dataclass(frozen=True)
+class Stage:
+    name: str
+    reads: Part
+    # Lines of bash. Each command runs even if an earlier one has failed.
+    commands: list[str]
+    # Installs and compiles. That is not timed.
+    preparation: list[str]
+
+
+@dataclass(frozen=True)
+class Result:
+    failures: list[str]
+    skipped: list[str]
+    seconds: float
+    log: str
+
+    def verdict(self) -> str:
+        return "RED" if self.failures else f"{len(self.skipped)} skipped" if self.skipped else "green"
+
+
+class Results:
+    def __init__(self, root: Path, directory: Path) -> None:
+        self._root = root
+        self._directory = directory
+        self._compiler = output_of("rustc", "-vV", cwd=root)
+
+    def _place(self, stage: Stage, tree: Tree) -> Path:
+        tested = json.dumps([tree.fingerprint(stage.reads), stage.commands, self._compiler])
+        return self._directory / f"{stage.name}-{hashlib.sha256(tested.encode()).hexdigest()[:16]}"
+
+    def _history(self, stage: Stage, tree: Tree) -> list[Result]:
+        history: list[Result] = []
+        for path in sorted(self._place(stage, tree).glob("*.json")):
+            try:
+                history.append(Result(**json.loads(path.read_bytes())))
+            except (ValueError, TypeError) as error:
+                history.append(Result([f"its record is damaged ({error}); run it again"], [], 0, str(path)))
+        return history
+
+    def pending(self, stages: list[Stage]) -> list[Stage]:
+        """Those that have not run come first, so that a red one does not keep short sittings from reaching them."""
+        tree = Tree(self._root)
+        histories = [(stage, self._history(stage, tree)) for stage in stages]
+        red = [stage for stage, history in histories if history and history[-1].failures]
+        return [stage for stage, history in histories if not history] + red
+
+    def run(self, stage: Stage) -> None:
+        place = self._place(stage, Tree(self._root))
+        place.mkdir(parents=True, exist_ok=True)
+        number = max((int(path.stem) for path in place.glob("[0-9][0-9][0-9][0-9].*")), default=0) + 1
+        log = place / f"{number:04}.log"
+        print(f"stage {stage.name} is running, with its output in {log}", flush=True)
+        failures = self._execute(stage.preparation, PREPARATION_SECONDS, log)
+        start = time.monotonic()
+        failures = failures or self._execute(stage.commands, STAGE_SECONDS, log)
+        result = Result(failures, skipped_checks(log.read_text(errors="replace")), time.monotonic() - start, str(log))
+        if place != self._place(stage, Tree(self._root)):
+            print(f"stage {stage.name}: its files have changed meanwhile, so its result does not count", file=sys.stderr)
+            return
+        unfinished = log.with_suffix(".new")
+        unfinished.write_text(json.dumps(asdict(result)))
+        unfinished.rename(log.with_suffix(".json"))
+        print(f"stage {stage.name}: {result.verdict()}, {result.seconds / 60:.1f} minutes", flush=True)
+
+    def _execute(self, commands: list[str], seconds: float, path: Path) -> list[str]:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(WITHHELD)}
+        deadline = time.monotonic() + seconds
+        failures: list[str] = []
+        with path.open("a") as log:
+            for command in commands:
+                print(f"\n$ {command}", file=log, flush=True)
+                script = ["bash", "-euo", "pipefail", "-c", command]
+                status = run_limited(script, deadline - time.monotonic(), log, environment, self._root)
+                if status is None:
+                    return [*failures, f"the time was up in `{command}`"]
+                if status != 0:
+                    failures.append(f"status {status} of `{command}`")
+        return failures
+
+    def table(self, stages: list[Stage]) -> str:
+        tree = Tree(self._root)
+        lines = [f"{'stage':14} minutes  result"]
+        results: list[Result] = []
+        for stage in stages:
+            history = self._history(stage, tree)
+            if not history:
+                lines.append(f"{stage.name:14} {'':7}  not run")
+                continue
+            last = history[-1]
+            results.append(last)
+            lines.append(f"{stage.name:14} {last.seconds / 60:7.1f}  {last.verdict()}")
+            notes = last.skipped + last.failures + ([f"see {last.log}"] if last.failures else [])
+            # A second try must not hide a test that fails by chance.
+            notes += [f"was red on this tree before: {it.log}" for it in history[:-1] if it.failures]
+            lines += [f"{'':26}{note}" for note in notes]
+
+        skipped = {check for result in results for check in result.skipped}
+        if any(result.failures for result in results):
+            verdict = "RED"
+        elif len(results) < len(stages):
+            verdict = f"unfinished: {len(stages) - len(results)} of {len(stages)} stages have not run on this tree"
+        else:
+            verdict = f"no failure, {len(skipped)} skipped" if skipped else "green"
+        return "\n".join([*lines, f"{'all':14} {sum(it.seconds for it in results) / 60:7.1f}  {verdict}"])

@@ -1,0 +1,106 @@
+"""The stages of `make test-all`. Together they run every test but those of `make soak` and `make test-vm`."""
+
+from pathlib import Path
+
+from .process import ROOT, output_of
+from .results import Stage
+from .tree import Part
+
+BUILD = ["tests/setup.sh clients", "tests/run.py --list >/dev/null"]
+# Packages and the chart get the programs that users get.
+RELEASE_BUILD = "SHOAL_TEST_BUILD=1 make build"
+SHIPPED = "SHOAL_PROGRAMS=$(realpath ${CARGO_TARGET_DIR:-target}/release)"
+LAB_TOOLS = "tests/k8s/lab.sh tools"
+PACKAGED = "containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node"
+
+# With more seeds and cases than in `make test`.
+RUN = "SHOAL_ALL=1 tests/run.py"
+# Pods in user namespaces need the lab's newer runc.
+CONTAINERDS = "PATH=$K8S_TOOLS/kube/bin:$PATH SHOAL_CONTAINERD=$(tests/setup.sh containerds)"
+# d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
+RELEASES = (
+    "SHOAL_RELEASED=$(tests/release.sh d2a6b1c nydusd nydus-p2p)/nydusd"
+    " SHOAL_RELEASED_MIRROR=$(tests/release.sh d2a6b1c nydus-p2p)/nydus-p2p"
+    " SHOAL_UNSCOPED_MIRROR=$(tests/release.sh a148f01 nydus-p2p)/nydus-p2p"
+)
+
+# The test programs that are built from `Part.SYSTEM_TESTS`.
+SYSTEM_PROGRAMS = "system|nydus_tests|shoal-campaign|shoal-bench|shoal-demo"
+# Groups of tests that one stage names and another one skips.
+PACKAGE = ["package::"]
+OF_RELEASES = ["released_", "layout_1_"]
+BY_CONTAINERD = [
+    "package::settings",
+    "package::installer",
+    "package::pulls",
+    "package::samples",
+    "plain::parity",
+    "archives::imported_",
+    "containerd::tests",
+]
+SOAK = ["large::full_8_gib"]
+
+
+def only(filters: list[str]) -> str:
+    return " ".join(filters)
+
+
+def without(filters: list[str]) -> str:
+    return " ".join(f"--skip {text}" for text in filters)
+
+
+def prose_readers() -> list[str]:
+    """Filters for the modules that name a page of the manual."""
+    filters: list[str] = []
+    for path in map(Path, output_of("git", "grep", "--untracked", "-lE", r'"(\.\./)*docs/', "--", "*.rs").split()):
+        is_top = any((ROOT / path.with_name(name)).exists() for name in ("lib.rs", "main.rs"))
+        filters.append(f"{path.stem}::" if is_top else f"{path.parent.name}::{path.stem}::")
+    return filters
+
+
+def kubernetes() -> list[Stage]:
+    lines = (ROOT / "tests/k8s/labs.txt").read_text().splitlines()
+    stages: list[Stage] = []
+    for name in dict.fromkeys(line.split()[0] for line in lines if line.strip() and not line.startswith("#")):
+        releases = ["a148f01", "$(sed -n 's/^RELEASED := //p' Makefile)"] if name == "k8s-upgrade" else []
+        preparation = [RELEASE_BUILD, LAB_TOOLS, *(f"tests/release.sh {commit} {PACKAGED}" for commit in releases)]
+        stages.append(Stage(name, Part.CODE | Part.LAB | Part.COMMANDS, [f"{SHIPPED} tests/k8s/run.sh {name}"], preparation))
+    return stages
+
+
+def all_stages() -> list[Stage]:
+    system = Part.CODE | Part.SYSTEM_TESTS
+    manual = system | Part.COMMANDS
+    slow = f"{RUN} --programs '{SYSTEM_PROGRAMS}' --marks slow"
+    life = "${CARGO_TARGET_DIR:-target}/debug/shoal-campaign --life --seed 1 --seconds 240 --logs ${CARGO_TARGET_DIR:-target}/life"
+    return [
+        Stage(
+            "prose",
+            ~Part(0),
+            ["make check-spelling", "make test-runner", f"{RUN} --marks none,tool {only(prose_readers())}"],
+            [*BUILD, "tests/setup.sh checkers"],
+        ),
+        Stage("crates", Part.CODE, [f"{RUN} --programs '(?!{SYSTEM_PROGRAMS}|crowds).*' --marks none,slow"], BUILD),
+        Stage("system", system, [f"{RUN} --programs '{SYSTEM_PROGRAMS}'"], BUILD),
+        Stage("slow", system, [f"{slow} {without(PACKAGE + SOAK)}"], BUILD),
+        Stage("quiet", system, [f"{RUN} --marks quiet"], BUILD),
+        Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
+        Stage("packages", manual, [f"{SHIPPED} {slow} {only(PACKAGE)}"], [*BUILD, RELEASE_BUILD]),
+        Stage(
+            "containerds",
+            system,
+            [f"{SHIPPED} {CONTAINERDS} {RUN} --marks all {only(BY_CONTAINERD)}"],
+            [*BUILD, RELEASE_BUILD, LAB_TOOLS],
+        ),
+        Stage(
+            "tools",
+            system,
+            [f"PATH=$PATH:$(tests/setup.sh s3) {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES)}"],
+            [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
+        ),
+        Stage("releases", system, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
+        Stage("simulator", Part.CODE, [f"{RUN} --programs crowds --marks none,slow"], BUILD),
+        Stage("mutation", Part.CODE, ["tests/swarm/broken.sh"], []),
+        Stage("check", system, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
+        *kubernetes(),
+    ]
