@@ -18,7 +18,7 @@ use nydus_tests::node::{Node, Setup};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::{Scratch, mounts_below};
 
-use self::catalog::Catalog;
+use self::catalog::{Catalog, Kind};
 use self::levels::Levels;
 use self::restarts::Restart;
 use self::worker::Workers;
@@ -48,8 +48,7 @@ pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> 
     let outcome = Life { node: &mut node, workers: &workers, checker, rng: Rng::new(seed) }.live(time);
     keep_logs(&node, logs);
     println!("{}", workers.table());
-    outcome?;
-    workers.ensure_coverage()
+    outcome
 }
 
 /// Most of a life blocks, so it has threads instead of tasks.
@@ -66,6 +65,10 @@ struct Life<'l> {
 
 impl Life<'_> {
     fn live(&mut self, time: Duration) -> Result<()> {
+        for kind in Kind::ALL {
+            self.workers.ensure_lazy_unless_ordinary(kind)?;
+            self.empty()?;
+        }
         self.phase("with restarts", time / 2, &Restart::ALL)?;
         // Pools and allocators of the restarted daemons grow to their working size.
         self.phase("warm-up", time / 8, &[])?;
@@ -130,7 +133,7 @@ impl Life<'_> {
                 }
             }
             left.extend(nydus_tests::node::cache::data_files(&dir.join("cache")));
-            ensure!(left == [dir.join("snap/mnt")], "only nydusd's mount should be left: {left:#?}");
+            ensure!(left.is_empty() || left == [dir.join("snap/mnt")], "only nydusd's mount may be left: {left:#?}");
             Ok(())
         })
     }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
-use nydus_tests::image::rawtar::{empty, file, tar};
+use nydus_tests::image::rawtar::{empty, file, tar, unterminated};
 use nydus_tests::image::signed::{Key, push_as_zstd};
 use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::versions::Version;
@@ -59,7 +59,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// The last version has a base of its own. The images of a version share a layer, most of whose files the others have too.
+    /// The last version has a base of its own. Most files of the next layer are in all images, and but for version 2, those of a
+    /// version share that layer.
     pub(super) async fn publish(scratch: &Scratch, setup: &Setup) -> Result<Self> {
         let published = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
         let mut catalog = Self { images: Vec::new(), key: Key::generate(&scratch.dir("key")?)?, published };
@@ -71,16 +72,20 @@ impl Catalog {
         let has_transfer_service = !control.version().trim_start_matches('v').starts_with("1.");
 
         let mut base = smoke::tars()?;
-        let mut files = Version::new(0, 12, 200_000);
+        // A signed image is lazy only if that saves 8 MiB.
+        let mut files = Version::new(0, 12, 720_000);
         for version in 1..=VERSIONS {
             files = files.changed(version, 3);
             if version == VERSIONS {
-                base.insert(0, tar(&[empty("rebuilt")]));
+                base[0] = [unterminated(&[empty("rebuilt")]), base[0].clone()].concat();
             }
             for kind in Kind::ALL {
                 let own = format!("{kind:?}-{version}");
-                let top = tar(&[file("etc/replaced", &own), empty(format!("data/small/.wh.f00{version}"))]);
-                let tars = [base.clone(), vec![files.tar(), top]].concat();
+                let top = tar(&[file("etc/replaced", &own), empty(format!(".wh.{}", Version::name(0)))]);
+                let files = if version == 2 { files.changed(100 + kind as u64, 1) } else { files.clone() };
+                // The second layer has a name that is not UTF-8, with which eStargz would be unpacked.
+                let base = if kind == Kind::Estargz { &base[..1] } else { &base };
+                let tars = [base, &[files.tar(), top]].concat();
                 let (source, name) = catalog.push(kind, version, &tars, &setup.registry, &scratch.dir("work")?).await?;
 
                 cri.pull(&source).await?;

@@ -1,18 +1,17 @@
 //! What the daemons of an empty node use.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::Pid;
-use nydus_test_support::wait;
 use nydus_tests::node::Node;
 use nydus_tests::process::memory::{Memory, memory_usage};
 
 use crate::disk_watch::allocated;
 use crate::testbed::QUOTA;
 
-/// Longer than the ten seconds for which tokio keeps an idle thread.
-const SETTLING: Duration = Duration::from_secs(15);
+/// Longer than the time for which idle threads and connections are kept.
+const SETTLING: Duration = Duration::from_secs(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resource {
@@ -68,18 +67,10 @@ impl Levels {
         Ok(Self { pids, levels })
     }
 
-    /// Waits until threads and descriptors have stopped falling: those of the last work would leave room for a leak.
+    /// Waits for idle timeouts first: the threads and descriptors of the last work would leave room for a leak.
     pub(super) fn settled(node: &Node) -> Result<Self> {
-        let (mut lowest, mut since) = (u64::MAX, Instant::now());
-        wait::until("the levels to settle", || {
-            let now = Self::of(node)?;
-            let is_counted = |level: &&Level| matches!(level.resource, Resource::Threads | Resource::Descriptors);
-            let sum = now.levels.iter().filter(is_counted).map(|level| level.value).sum();
-            if sum < lowest {
-                (lowest, since) = (sum, Instant::now());
-            }
-            anyhow::Ok((since.elapsed() > SETTLING).then_some(now))
-        })
+        std::thread::sleep(SETTLING);
+        Self::of(node)
     }
 
     /// Fails if something has grown.

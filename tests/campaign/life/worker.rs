@@ -47,6 +47,12 @@ struct Slot<'c> {
     users: RwLock<()>,
 }
 
+impl Slot<'_> {
+    fn share(&self) -> RwLockReadGuard<'_, ()> {
+        self.users.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 struct Running<'w> {
     image: &'w Image,
     container: Container,
@@ -127,10 +133,9 @@ impl<'c> Workers<'c> {
 
     fn take<'w>(&self, step: Step, slot: &'w Slot<'_>) -> Result<Option<Running<'w>>> {
         let image = slot.image;
-        let share = || slot.users.read().unwrap_or_else(PoisonError::into_inner);
         match step {
             Step::Pull => {
-                let _use = share();
+                let _use = slot.share();
                 self.pull(image)?;
             }
             Step::Import => {
@@ -139,10 +144,7 @@ impl<'c> Workers<'c> {
                     self.import(image, archive)?;
                 }
             }
-            Step::Run => {
-                let _use = share();
-                return Ok(Some(Running { image, container: self.start(image)?, _use }));
-            }
+            Step::Run => return self.start(slot).map(Some),
             Step::Remove => self.remove(slot)?,
         }
         Ok(None)
@@ -184,15 +186,18 @@ impl<'c> Workers<'c> {
         self.slots.iter().try_for_each(|slot| self.remove(slot))
     }
 
-    fn start(&self, image: &Image) -> Result<Container> {
+    fn start<'w>(&self, slot: &'w Slot<'_>) -> Result<Running<'w>> {
+        let image = slot.image;
+        let _use = slot.share();
         if !self.has(image)? {
             self.pull(image)?;
         }
         let _containerd = self.outages.keep_containerd();
-        self.call(image, async || {
+        let container = self.call(image, async || {
             let name = format!("life-{}", self.pods.fetch_add(1, Ordering::Relaxed));
             self.cri.start(&name, &image.name, IDLE).await
-        })
+        })?;
+        Ok(Running { image, container, _use })
     }
 
     fn finish(&self, running: &Running<'_>) -> Result<()> {
@@ -201,9 +206,8 @@ impl<'c> Workers<'c> {
         self.catalog.compare(image, &root).with_context(|| format!("reading a container of {}", image.name))?;
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
         let mount = mounts.lines().find(|line| line.contains(container.id())).context("a container has no mount")?;
-        // An ordinary layer may lie on a lazy base, so only the top counts.
-        let top = mount.split("lowerdir=").nth(1).and_then(|layers| layers.split([':', ',']).next());
-        let is_lazy = top.is_some_and(|top| top.contains("/snap/mnt/"));
+        let lowers = mount.split(',').find(|option| option.starts_with("lowerdir=")).context("it is no overlay")?;
+        let is_lazy = !lowers.contains("/snap/snapshots/");
         self.count(image, |counts| {
             counts.runs += 1;
             counts.lazy_runs += u64::from(is_lazy);
@@ -232,11 +236,12 @@ impl<'c> Workers<'c> {
         change(lock(&self.counts).entry(image.kind).or_default());
     }
 
-    /// A life in which containerd has unpacked everything would prove nothing.
-    pub(super) fn ensure_coverage(&self) -> Result<()> {
-        for (kind, counts) in lock(&self.counts).iter() {
-            ensure!(*kind == Kind::Ordinary || counts.lazy_runs > 0, "no image of the kind {kind:?} has run lazily");
-        }
+    /// Runs the first image of a kind on an empty node. Later, an image may rightly be unpacked because its layers are there.
+    pub(super) fn ensure_lazy_unless_ordinary(&self, kind: Kind) -> Result<()> {
+        let slot = self.slots.iter().find(|slot| slot.image.kind == kind).context("a kind has no image")?;
+        self.finish(&self.start(slot)?)?;
+        let is_lazy = lock(&self.counts)[&kind].lazy_runs > 0;
+        ensure!(is_lazy == (kind != Kind::Ordinary), "{}: lazy is {is_lazy}", slot.image.name);
         Ok(())
     }
 
