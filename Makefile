@@ -109,7 +109,7 @@ check-spelling:
 check-code: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
 check-code:
 	cargo fmt --all -- --check
-	# Clippy runs within this build.
+	@# Clippy runs within this build.
 	tests/run.py --list >/dev/null
 	$(call with,cargo-machete,cargo machete)
 	$(call with,cargo-deny,cargo deny check bans licenses sources)

@@ -65,7 +65,8 @@ def run_limited(
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
+            # Not a session: the kernel shares the processor evenly among those, whatever their priorities.
+            process_group=0,
         )
         deadline = time.monotonic() + seconds
         try:

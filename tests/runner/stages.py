@@ -100,7 +100,8 @@ def all_stages() -> list[Stage]:
         ),
         Stage("releases", system, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
         Stage("simulator", Part.CODE, [f"{RUN} --programs crowds --marks none,slow"], BUILD),
-        Stage("mutation", Part.CODE, ["tests/swarm/broken.sh"], []),
+        # One short rule has the simulator compiled.
+        Stage("mutation", Part.CODE, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
         Stage("check", system, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
         *kubernetes(),
     ]
