@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -59,7 +59,7 @@ class Outcome:
             unfinished = [test for test in self.job.tests if test not in ended]
             return f"FAILED: its time was up with {len(unfinished)} tests unfinished, first {' '.join(unfinished[:4])}"
         if self.is_failure():
-            return f"FAILED with status {self.status}"
+            return f"FAILED with status {self.status}" if self.status else "FAILED: it has exited before its last test"
         skipped = skipped_checks(self.output)
         return f"{len(skipped)} skipped" if skipped else "green"
 
@@ -167,7 +167,8 @@ def run_all(jobs: list[Job], options: argparse.Namespace) -> list[Outcome]:
             (background if job.program.name == BACKGROUND else pool).submit(run, job, options, is_last)
             for job in side_by_side
         ]
-        pool.shutdown()
+        # Not by joining the threads: after an interrupted join, Python no longer waits for their cleanup.
+        wait(ended for job, ended in zip(side_by_side, runs) if job.program.name != BACKGROUND)
         is_last.set()
         outcomes = [ended.result() for ended in runs]
     finally:
@@ -198,7 +199,14 @@ def parse_options() -> argparse.Namespace:
     add("--minutes", type=float, default=45, help="the time limit of each test program (default: %(default)s)")
     add("--nocapture", action="store_true", help="also show what passing tests print")
     add("--list", action="store_true", help="build the tests, and only list them")
-    return parser.parse_intermixed_args()
+    options = parser.parse_intermixed_args()
+    if options.jobs < 1 or not options.minutes > 0:
+        parser.error("--jobs and --minutes must be above 0")
+    try:
+        re.compile(options.programs)
+    except re.error as error:
+        parser.error(f"--programs is no regular expression: {error}")
+    return options
 
 
 def main() -> int:
@@ -214,7 +222,7 @@ def main() -> int:
             filters = changed + options.filters + [f"--skip={text}" for text in options.skip]
             jobs += jobs_of(program, filters, options.marks)
     if not jobs:
-        sys.exit("tests: no test is selected; `tests/run.py --marks all FILTER` includes the marked ones")
+        sys.exit("tests: no test is selected; `tests/run.py --marks all --list` shows all programs and tests")
     if options.list:
         print("\n".join(f"{job.program.name} {test}" for job in jobs for test in job.tests))
         return 0

@@ -29,7 +29,7 @@ def run_main(main: Callable[[], int]) -> None:
             _is_interrupted.set()
             raise KeyboardInterrupt
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         # As under nohup.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, interrupt)
@@ -83,7 +83,7 @@ def run_limited(
 
 def _end(process: subprocess.Popen[bytes], tag: str) -> None:
     # Found first: a container has another environment, and is an orphan once its parent has ended.
-    family = _open_family(tag)
+    family = _open_family(tag, process.pid)
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGTERM)
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -95,24 +95,27 @@ def _end(process: subprocess.Popen[bytes], tag: str) -> None:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(descriptor, signal.SIGKILL)
             os.close(descriptor)
-        family = _open_family(tag) if time.monotonic() < deadline else []
+        family = _open_family(tag, process.pid) if time.monotonic() < deadline else []
     process.poll()
 
 
-def _open_family(tag: str) -> list[int]:
-    """Returns descriptors of the processes with this variable, and of their descendants."""
+def _open_family(tag: str, group: int) -> list[int]:
+    """Returns descriptors of the processes with this variable or in this group, and of their descendants."""
     family: set[int] = set()
     parents: dict[int, int] = {}
     for path in Path("/proc").glob("[0-9]*"):
         # Processes end at any time, and those of other users cannot be read.
         with contextlib.suppress(OSError):
-            parents[int(path.name)] = int((path / "stat").read_bytes().rpartition(b") ")[2].split()[1])
-            if f"{tag}=1".encode() in (path / "environ").read_bytes().split(b"\0"):
+            state, parent, own_group = (path / "stat").read_bytes().rpartition(b") ")[2].split()[:3]
+            if state == b"Z":
+                continue
+            parents[int(path.name)] = int(parent)
+            if int(own_group) == group or f"{tag}=1".encode() in (path / "environ").read_bytes().split(b"\0"):
                 family.add(int(path.name))
     while children := {pid for pid, parent in parents.items() if parent in family} - family:
         family |= children
     descriptors: list[int] = []
-    for pid in family:
+    for pid in sorted(family):
         with contextlib.suppress(ProcessLookupError):
             descriptors.append(os.pidfd_open(pid))
     return descriptors

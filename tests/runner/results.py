@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import sys
 import time
 from dataclasses import asdict, dataclass
@@ -17,6 +18,7 @@ STAGE_SECONDS = 60 * 60
 PREPARATION_SECONDS = 120 * 60
 # Variables that select tests or programs, or rewrite expectations. With one of them a stage would not be that stage.
 WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS")
+CAUSE = re.compile(r"^(?:(?:test|scene|program) .*FAILED|campaign: RED|tests: no |tests: the build).*", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -45,9 +47,10 @@ class Results:
         self._root = root
         self._directory = directory
         self._compiler = output_of("rustc", "-vV", cwd=root)
+        self._flags = sorted(it for it in os.environ.items() if it[0].startswith(("RUSTFLAGS", "CARGO_PROFILE_")))
 
     def _place(self, stage: Stage, tree: Tree) -> Path:
-        tested = json.dumps([tree.fingerprint(stage.reads), stage.commands, self._compiler])
+        tested = json.dumps([tree.fingerprint(stage.reads), stage.commands, self._compiler, self._flags])
         return self._directory / f"{stage.name}-{hashlib.sha256(tested.encode()).hexdigest()[:16]}"
 
     def _history(self, stage: Stage, tree: Tree) -> list[Result]:
@@ -67,7 +70,9 @@ class Results:
         return [stage for stage, history in histories if not history] + red
 
     def run(self, stage: Stage) -> None:
-        place = self._place(stage, Tree(self._root))
+        Tree(self._root).touch_backdated()
+        before = Tree(self._root)
+        place = self._place(stage, before)
         place.mkdir(parents=True, exist_ok=True)
         number = max((int(path.stem) for path in place.glob("[0-9][0-9][0-9][0-9].*")), default=0) + 1
         log = place / f"{number:04}.log"
@@ -75,9 +80,14 @@ class Results:
         failures = self._execute(stage.preparation, PREPARATION_SECONDS, log)
         start = time.monotonic()
         failures = failures or self._execute(stage.commands, STAGE_SECONDS, log)
-        result = Result(failures, skipped_checks(log.read_text(errors="replace")), time.monotonic() - start, str(log))
-        if place != self._place(stage, Tree(self._root)):
-            print(f"stage {stage.name}: its files have changed meanwhile, so its result does not count", file=sys.stderr)
+        output = log.read_text(errors="replace")
+        causes = CAUSE.findall(output)[:10] if failures else []
+        result = Result(causes + failures, skipped_checks(output), time.monotonic() - start, str(log))
+        after = Tree(self._root)
+        written = after.written_since(before, stage.reads)
+        if written or place != self._place(stage, after):
+            name = written[0] if written else "a link or a command of the manual"
+            print(f"stage {stage.name}: {result.verdict()}, which does not count: {name} has changed meanwhile", file=sys.stderr)
             return
         unfinished = log.with_suffix(".new")
         unfinished.write_text(json.dumps(asdict(result)))
@@ -105,8 +115,10 @@ class Results:
         results: list[Result] = []
         for stage in stages:
             history = self._history(stage, tree)
+            logs = sorted(self._place(stage, tree).glob("*.log"))[-1:]
+            begun = [f"{'':26}running or interrupted: {log}" for log in logs if not log.with_suffix(".json").exists()]
             if not history:
-                lines.append(f"{stage.name:14} {'':7}  not run")
+                lines += [f"{stage.name:14} {'':7}  not run", *begun]
                 continue
             last = history[-1]
             results.append(last)
@@ -114,7 +126,7 @@ class Results:
             notes = last.skipped + last.failures + ([f"see {last.log}"] if last.failures else [])
             # A second try must not hide a test that fails by chance.
             notes += [f"was red on this tree before: {it.log}" for it in history[:-1] if it.failures]
-            lines += [f"{'':26}{note}" for note in notes]
+            lines += [f"{'':26}{note}" for note in notes] + begun
 
         skipped = {check for result in results for check in result.skipped}
         if any(result.failures for result in results):

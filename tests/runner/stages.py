@@ -71,17 +71,19 @@ def kubernetes() -> list[Stage]:
 def all_stages() -> list[Stage]:
     system = Part.CODE | Part.SYSTEM_TESTS
     manual = system | Part.COMMANDS
+    prose = prose_readers()
+    crates = f"{RUN} --programs '(?!({SYSTEM_PROGRAMS}|crowds)$).*'"
     slow = f"{RUN} --programs '{SYSTEM_PROGRAMS}' --marks slow"
     life = "${CARGO_TARGET_DIR:-target}/debug/shoal-campaign --life --seed 1 --seconds 240 --logs ${CARGO_TARGET_DIR:-target}/life"
     return [
         Stage(
             "prose",
             ~Part(0),
-            ["make check-spelling", "make test-runner", f"{RUN} --marks none,tool {only(prose_readers())}"],
+            ["make check-spelling", "make test-runner", f"{RUN} --marks none,tool {only(prose)}"],
             [*BUILD, "tests/setup.sh checkers"],
         ),
-        Stage("crates", Part.CODE, [f"{RUN} --programs '(?!{SYSTEM_PROGRAMS}|crowds).*' --marks none,slow"], BUILD),
-        Stage("system", system, [f"{RUN} --programs '{SYSTEM_PROGRAMS}'"], BUILD),
+        Stage("crates", Part.CODE, [f"{crates} --marks none,slow {without(prose)}"], BUILD),
+        Stage("system", system, [f"{RUN} --programs '{SYSTEM_PROGRAMS}' {without(prose)}"], BUILD),
         Stage("slow", system, [f"{slow} {without(PACKAGE + SOAK)}"], BUILD),
         Stage("quiet", system, [f"{RUN} --marks quiet"], BUILD),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
@@ -95,7 +97,7 @@ def all_stages() -> list[Stage]:
         Stage(
             "tools",
             system,
-            [f"PATH=$PATH:$(tests/setup.sh s3) {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES)}"],
+            [f"PATH=$PATH:$(tests/setup.sh s3) {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + prose)}"],
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),

@@ -2,11 +2,21 @@
 
 import fcntl
 import os
+import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 
-from .process import run_limited
+from .process import ROOT, run_limited
+
+# tests/run.py, with a script for its only program.
+RUNNER = """
+import pathlib, sys, run
+script = pathlib.Path(sys.argv.pop())
+job = run.Job(run.Program("script", script, script.parent), ["test"], False)
+run.run_main(lambda: run.run_all([job], run.parse_options()))
+"""
 
 
 class ProcessTest(unittest.TestCase):
@@ -14,12 +24,27 @@ class ProcessTest(unittest.TestCase):
         with tempfile.TemporaryFile("w") as log:
             self.assertIsNone(run_limited(["sleep", "600"], 0.1, log, os.environ))
 
+    def test_interrupted_runner_cleans_up(self):
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        os.mkfifo(directory / "started")
+        script = directory / "script"
+        script.write_text('#!/bin/sh\nexec >started; echo "$TMPDIR"; setsid sh -c "sleep 100; echo survived"')
+        script.chmod(0o755)
+        quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "env": {"PATH": os.environ["PATH"]}}
+        with subprocess.Popen([sys.executable, "-c", RUNNER, script], cwd=ROOT / "tests", **quiet) as runner:
+            with (directory / "started").open() as output:
+                temporary = Path(output.readline().strip())
+                runner.terminate()
+                self.assertEqual(output.read(), "")
+        self.assertEqual((runner.returncode, temporary.exists()), (1, False))
+
     def test_daemons_mounts_and_files_are_removed(self):
-        # A daemon with a child that has no environment. Both hold the lock.
+        # A daemon with a child that has no environment. An orphan has none either. All hold the lock.
         script = """
             exec 9<"$0"; flock 9; cd "$TMPDIR"; echo -n "$TMPDIR"; mkdir 'a mount'; mkfifo started
             [ $UID != 0 ] || mount -t tmpfs test 'a mount'
             setsid -f sh -c 'env -i sh -c "echo >started; sleep 100; echo survived"; :' 2>/dev/null
+            env -i sh -c "sleep 100; echo survived" 2>/dev/null &
             read <started; exit 3"""
         with tempfile.NamedTemporaryFile("a+") as log:
             self.assertEqual(run_limited(["bash", "-ec", script, log.name], 600, log, {"PATH": os.environ["PATH"]}), 3)

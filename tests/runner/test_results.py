@@ -83,6 +83,13 @@ class ResultsTest(unittest.TestCase):
         self.write("main.rs", "one")
         self.assertEqual(self.pending([editing]), ["editing"])
 
+    def test_undone_edit_voids_it_too(self):
+        self.assertIn("not run", self.table_after(stage("editing", "echo two >main.rs", "printf one >main.rs")))
+
+    def test_backdated_file_looks_new_to_the_build(self):
+        os.utime(self.root / "main.rs", (1, 1))
+        self.assertIn("green", self.table_after(stage("build", "test ! main.rs -ot docs/page.md")))
+
     def test_failed_preparation_and_damaged_record_are_red(self):
         self.assertIn("RED", self.table_after(Stage("unbuilt", Part.CODE, ["true"], ["false"])))
         one = stage("one", "true")

@@ -49,12 +49,15 @@ class Tree:
 
     def __init__(self, root: Path) -> None:
         self._hashes = {part: hashlib.sha256() for part in Part}
+        self._root = root
+        self._files: dict[str, os.stat_result] = {}
         names = output_of("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=root)
         for name in sorted(set(names.split("\0"))):
             path = root / name
             if path.is_symlink():
                 self._add(part_of(name), name, os.fsencode(path.readlink()))
             elif path.is_file():
+                self._files[name] = path.stat()
                 content = path.read_bytes()
                 self._add(part_of(name), name, bytes([path.stat().st_mode & 0o100]) + content)
                 if name.startswith("docs/") and name.endswith(".md"):
@@ -63,6 +66,17 @@ class Tree:
 
     def _add(self, part: Part, name: str, content: bytes) -> None:
         self._hashes[part].update(os.fsencode(name) + b"\0" + hashlib.sha256(content).digest())
+
+    def touch_backdated(self) -> None:
+        """Cargo compares times, and would miss what `mv` or `cp -p` has put in place."""
+        for name, status in self._files.items():
+            if status.st_ctime - status.st_mtime > 1:
+                (self._root / name).touch()
+
+    def written_since(self, earlier: "Tree", parts: Part) -> list[str]:
+        """Also names the files that have their earlier content again."""
+        now, then = ({(name, it.st_ctime_ns) for name, it in tree._files.items()} for tree in (self, earlier))
+        return sorted({name for name, _ in now ^ then if part_of(name) in parts})
 
     def fingerprint(self, parts: Part) -> str:
         return "".join(self._hashes[part].hexdigest() for part in parts)
