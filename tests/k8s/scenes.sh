@@ -198,7 +198,7 @@ scene_rotation() {
   pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
   trap 'set_password secret' EXIT
   set_password changed
-  fails 'Input/output error' intact rotated
+  fails 'Input/output error' kubectl exec rotated -- dd if=/data of=/dev/null
   await says rotated page reference/kubernetes 'Failed reads' 1
   fails 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'I/O errors \(denied' on n2 'curl -fsS 127.0.0.1:4002/status.json'
