@@ -88,9 +88,10 @@ fn kernel_mount_matches_tree() {
     let scratch = TempDir::new("mount");
     let at = scratch.0.join("mnt");
     fs::create_dir(&at).expect("a mount point");
-    for tree in sample() {
-        let bytes = to_bytes(&tree, &options());
-        let image = scratch.0.join("disk");
+    for (index, tree) in sample().iter().enumerate() {
+        let bytes = to_bytes(tree, &options());
+        // Another test's mount namespace may still hold the last mount, and mount(8) reuses a file's loop device.
+        let image = scratch.0.join(format!("disk{index}"));
         fs::write(&image, disk(&bytes)).expect("the image");
         let mount = Command::new("mount").args(["-t", "erofs", "-o", "ro,loop"]).arg(&image).arg(&at).output();
         let mount = mount.expect("mount(8)");
