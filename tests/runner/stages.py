@@ -70,6 +70,8 @@ def kubernetes() -> list[Stage]:
 
 def all_stages() -> list[Stage]:
     system = Part.CODE | Part.SYSTEM_TESTS
+    own = Part.CODE | Part.CRATE_TESTS
+    simulator = Part.CODE | Part.SIMULATOR
     manual = system | Part.COMMANDS
     prose = prose_readers()
     crates = f"{RUN} --programs '(?!({SYSTEM_PROGRAMS}|crowds)$).*'"
@@ -82,11 +84,11 @@ def all_stages() -> list[Stage]:
             ["make check-spelling", "make test-runner", f"{RUN} --marks none,tool {only(prose)}"],
             [*BUILD, "tests/setup.sh checkers"],
         ),
-        Stage("crates", Part.CODE, [f"{crates} {without(prose)}"], BUILD),
-        Stage("crates-slow", Part.CODE, [f"{crates} --marks slow"], BUILD),
+        Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
+        Stage("crates-slow", own, [f"{crates} --marks slow"], BUILD),
         Stage("system", system, [f"{RUN} --programs '{SYSTEM_PROGRAMS}' {without(prose)}"], BUILD),
         Stage("system-slow", system, [f"{slow} {without(PACKAGE + SOAK)}"], BUILD),
-        Stage("quiet", system, [f"{RUN} --marks quiet"], BUILD),
+        Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
         Stage("packages", manual, [f"{SHIPPED} {slow} {only(PACKAGE)}"], [*BUILD, RELEASE_BUILD]),
         Stage(
@@ -97,14 +99,14 @@ def all_stages() -> list[Stage]:
         ),
         Stage(
             "tools",
-            system,
+            system | own,
             [f"PATH=$PATH:$(tests/setup.sh s3) {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + prose)}"],
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
-        Stage("releases", system, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
-        Stage("simulator", Part.CODE, [f"{RUN} --programs crowds --marks none,slow"], BUILD),
+        Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
+        Stage("simulator", simulator, [f"{RUN} --programs crowds --marks none,slow"], BUILD),
         # One short rule has the simulator compiled.
-        Stage("mutation", Part.CODE, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
-        Stage("check", system, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
+        Stage("mutation", simulator, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
+        Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
         *kubernetes(),
     ]

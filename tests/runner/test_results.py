@@ -54,6 +54,8 @@ class ResultsTest(unittest.TestCase):
             ("main.rs", "one", []),
             ("tests/k8s/new.sh", "", ["LAB"]),
             ("tests/system/new.rs", "", ["LAB", "SYSTEM_TESTS"]),
+            ("rafs/tests/new.rs", "", ["LAB", "SYSTEM_TESTS", "CRATE_TESTS"]),
+            ("tests/swarm/new.rs", "", ["LAB", "SYSTEM_TESTS", "CRATE_TESTS", "SIMULATOR"]),
         ]:
             self.write(name, text)
             self.assertEqual(self.pending(stages), repeated, text)

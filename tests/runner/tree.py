@@ -17,6 +17,10 @@ class Part(Flag):
     LAB = auto()
     # The sources of the system tests, the campaign, the benches and the demo, which no other program is built from.
     SYSTEM_TESTS = auto()
+    # The integration tests of the product's crates.
+    CRATE_TESTS = auto()
+    # The simulator and the mutation test.
+    SIMULATOR = auto()
     # The `sh` blocks of the manual, with their pages and headings.
     COMMANDS = auto()
     # Markdown, the index of promises, and what only the runner's own tests read.
@@ -32,6 +36,10 @@ def part_of(name: str) -> Part:
     # The snapshotter's tests include procfs.rs.
     if re.match(r"tests/(system|harness|campaign|bench|demo)/(?!Cargo|procfs)", name):
         return Part.SYSTEM_TESTS
+    if re.match(r"(convert|nydusd|p2p-backend|rafs|snapshotter)/tests/", name):
+        return Part.CRATE_TESTS
+    if re.match(r"tests/swarm/(?!Cargo)", name):
+        return Part.SIMULATOR
     return Part.CODE
 
 
