@@ -4,7 +4,7 @@
 # `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
-# `setup.sh vm` the emulators, and `setup.sh bench` nginx. `setup.sh checkers` installs conda-forge's tools for `make check`.
+# `setup.sh vm` the emulators, and `setup.sh bench` nginx. `setup.sh checkers` installs the tools of `make check`.
 #
 # `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
 # (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
@@ -42,6 +42,10 @@ if [ "${1:-}" = checkers ]; then
   # Without micromamba, `make check` says what it skips.
   if [ ! -x "$checkers/bin/typos" ] && command -v micromamba >/dev/null; then
     micromamba create -y -q -p "$checkers" --override-channels -c conda-forge cargo-deny cargo-machete typos
+  fi
+  # conda-forge lacks this one.
+  if ! PATH=$PATH:$checkers/bin command -v cargo-semver-checks >/dev/null; then
+    RUSTC_WORKSPACE_WRAPPER='' CARGO_PROFILE_DEV_DEBUG=false cargo install --debug --locked --root "$checkers" cargo-semver-checks@0.51.0
   fi
   exit 0
 fi
