@@ -33,14 +33,14 @@ rule() {
         echo "ALWAYS $name ($scenario, $nodes nodes): it fails with the rule, too"
         untested+=("$name")
     else
-        echo "red    $name ($scenario, $nodes nodes): ${found%%$'\n'*}"
+        echo "red    $name ($scenario, $nodes nodes): ${found%%$'\n'*}" | cut -c -200
     fi
 }
 
 rule hash 10 3 "lie: WrongBytes" "hash does not match"
 rule grant 10 3 strangers "unauthorized reader"
 rule silence 10 3 "lie: Stalls" "until the slowest"
-rule promises 10 5 "lie: Promises" "until the slowest"
+rule promises 10 5 "lie: Promises" "without a byte"
 rule clock 10 5 "lie: Drips" "until the slowest"
 rule lease 10 5 "unused leases" "until the slowest"
 rule withdraw 60 5 "late eviction" "deleted it"
