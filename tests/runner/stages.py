@@ -15,6 +15,11 @@ PACKAGED = "containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl
 
 # With more seeds and cases than in `make test`.
 RUN = "SHOAL_ALL=1 tests/run.py"
+# Three times as fast as in the debug build. The dependencies are those of the mutation test.
+SIMULATIONS = (
+    "SHOAL_ALL=1 cargo test --release --locked --target-dir ${CARGO_TARGET_DIR:-target}/broken -p nydus-swarm --test crowds"
+    " --config=profile.release.package.nydus-{scheduler,swarm}.overflow-checks=true"
+)
 # Pods in user namespaces need the lab's newer runc.
 CONTAINERDS = "PATH=$K8S_TOOLS/kube/bin:$PATH SHOAL_CONTAINERD=$(tests/setup.sh containerds)"
 # d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
@@ -104,7 +109,7 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
-        Stage("simulator", simulator, [f"{RUN} --programs crowds --marks none,slow"], BUILD),
+        Stage("simulator", simulator, [f"{SIMULATIONS} -- --include-ignored"], [f"{SIMULATIONS} --no-run"]),
         # One short rule has the simulator compiled.
         Stage("mutation", simulator, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
         Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
