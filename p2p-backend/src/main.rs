@@ -109,6 +109,8 @@ fn run() -> anyhow::Result<()> {
         .with_ansi(colors)
         .init();
     raise_limit();
+    // Each further one would retain a piece or two.
+    nydus_host::heap::limit_arenas(2);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     runtime.block_on(serve(config, extra)).context("could not run the mirror")
 }

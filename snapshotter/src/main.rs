@@ -53,7 +53,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
         tracing::warn!("{warning}");
     }
     // Each blocking thread would otherwise leave its freed buffers in an arena of its own.
-    nydusd::limits::limit_malloc_arenas();
+    nydus_host::heap::limit_arenas(1);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     let result = runtime.block_on(run::serve_all(settings));
     // A blocked file system must not prevent the exit.

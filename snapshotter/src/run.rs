@@ -37,6 +37,7 @@ use crate::snapshots::plain::sharing::Sharing;
 use crate::snapshots::{Snapshots, overlay};
 use crate::status::full_text;
 
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -120,6 +121,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         None => None,
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
+    tokio::spawn(trim_heap_periodically());
     tokio::spawn(daemons.clone().report_failures(mirror.clone()));
     let (repositories, mirror) = (daemons.repositories(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
@@ -258,6 +260,14 @@ async fn serve_own_socket(sources: Sources) -> Result<()> {
         }
     });
     Ok(())
+}
+
+/// Resident memory would otherwise stay at the peak of the largest pull.
+async fn trim_heap_periodically() {
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        nydus_host::heap::trim();
+    }
 }
 
 fn private_directory(path: &Path) -> Result<()> {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use super::Inner;
 use crate::fuse::owners;
-use crate::sys::allocator::trim_heap;
 use crate::sys::mount;
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -46,7 +45,7 @@ fn run(daemon: &Weak<Inner>) {
         released |= count < std::mem::replace(&mut mounted, count);
         sweeps_since_release = if released { 1 } else { sweeps_since_release.saturating_add(1) };
         if sweeps_since_release <= TRIM_SWEEPS && sweeps_since_release.is_power_of_two() {
-            trim_heap();
+            nydus_host::heap::trim();
         }
     }
 }

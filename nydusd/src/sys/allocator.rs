@@ -8,33 +8,23 @@ use std::ptr::NonNull;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
 /// With glibc's default of an arena per thread, each arena would retain free buffers of every size.
-#[cfg(target_env = "gnu")]
-const ARENAS: libc::c_int = 2;
+const ARENAS: u8 = 2;
 
-/// Larger allocations are mapped, and twice as much may stay free at the end of an arena, where [`trim_heap`] does not reach. glibc would
+/// Larger allocations are mapped, and twice as much may stay free at the end of an arena, where a trim does not reach. glibc would
 /// raise this to 32 MiB with the first large chunk table that is freed.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD: libc::c_int = 5 << 20;
 
 /// Limits retained memory: dozens of threads each fetch and decode a chunk occasionally. Call before other threads exist.
 pub(crate) fn limit_arenas() {
+    nydus_host::heap::limit_arenas(ARENAS);
     // SAFETY: `mallopt` takes two integers, and no other thread allocates yet. On failure the setting is unchanged.
     #[cfg(target_env = "gnu")]
     unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, ARENAS);
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD);
         // Without fast bins, freeing many small allocations shrinks an arena too.
         libc::mallopt(libc::M_MXFAST, 0);
-    }
-}
-
-/// Returns free heap pages to the kernel, also those between allocations. Other allocations block meanwhile.
-pub(crate) fn trim_heap() {
-    // SAFETY: `malloc_trim` takes an integer and locks the arenas.
-    #[cfg(target_env = "gnu")]
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
 

@@ -1,7 +1,8 @@
 //! What all programs of Shoal need of their machine. It is internal to Shoal, and may change in any release.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod buffer;
+pub mod heap;
 pub mod input;
 pub mod mounts;
 pub mod private;

@@ -26,7 +26,7 @@ use crate::fuse::filesystem::Filesystem;
 use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, Read, Waiter};
-use crate::sys::allocator::{Buffer, trim_heap};
+use crate::sys::allocator::Buffer;
 use crate::sys::shared::REQUEST;
 
 const MAX_THREADS: usize = 1024;
@@ -157,7 +157,7 @@ impl Worker {
         own.inspect(|slot| shared.slots.remove(slot));
         let quiet = shared.threads.fetch_sub(1, Ordering::Relaxed) <= shared.options.threads + 2 * SPARE_THREADS;
         if quiet && shared.needs_trim.swap(false, Ordering::Relaxed) {
-            trim_heap();
+            nydus_host::heap::trim();
         }
     }
 
