@@ -38,6 +38,8 @@ pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> 
         shares_content: true,
         mirror_quota: Some(QUOTA),
         log_level: "info",
+        // nydusd's second arena keeps up to 10 MiB free, which would hide a leak or look like one.
+        snapshotter_environment: vec![("MALLOC_ARENA_MAX".into(), "1".into())],
         ..Setup::new(&registry.host, format!("{}/pause:1", registry.host))
     };
     let catalog = block_on(Catalog::publish(&scratch, &setup)).context("publishing the images")?;

@@ -60,6 +60,8 @@ pub struct Setup {
     pub cache_quota: Option<u64>,
     /// Environment of the mirror and the snapshotter; nydusd inherits it.
     pub environment: Vec<(String, String)>,
+    /// More of it, which the mirror does not get.
+    pub snapshotter_environment: Vec<(String, String)>,
     /// Whether nydusd bypasses the node's mirror.
     pub direct: bool,
     /// Whether only containerd's `hosts.toml` says how the registry is reached.
@@ -109,6 +111,7 @@ impl Setup {
             mirror_quota: None,
             cache_quota: None,
             environment: Vec::new(),
+            snapshotter_environment: Vec::new(),
             direct: false,
             only_hosts: false,
             shares_content: false,
@@ -253,8 +256,9 @@ impl Node {
             ),
         )?;
         let docker_config = setup.private.as_ref().map(|private| private.docker_config.clone());
+        let environment = [&setup.environment[..], &setup.snapshotter_environment].concat();
         let snapshotter =
-            start_snapshotter(&program, dir, &snapshotter_config, docker_config.as_deref(), &setup.environment)?;
+            start_snapshotter(&program, dir, &snapshotter_config, docker_config.as_deref(), &environment)?;
         let containerd = Containerd::start(
             &dir.join("ctd"),
             &Options {
@@ -277,7 +281,7 @@ impl Node {
 
             snapshotter_config,
             docker_config,
-            environment: setup.environment.clone(),
+            environment,
             program,
         })
     }
