@@ -444,7 +444,7 @@ EOF
 }
 
 scene_models() {
-  local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current name=sentence-transformers/all-MiniLM-L6-v2 node size
+  local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current name=sentence-transformers/all-MiniLM-L6-v2 node size sent
   local image=sentence-transformers/all-minilm-l6-v2--5-9-10-12:main
   "$repository/tests/setup.sh" clients
   rm -rf model loader; mkdir -p model loader/site
@@ -468,8 +468,10 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
     fails 'Read-only file system' kubectl exec model-$node -- touch /model/new
   done
   size=$(stat -c %s model/model.safetensors)
-  echo "the hub sent $(awk '{ sum += $2 } END { print sum }' hub.log) bytes for weights of $size"
-  [ "$(awk '$1 == "model.safetensors" { sum += $2 } END { print sum }' hub.log)" -le $((size * 105 / 100)) ]
+  sent=$(awk '$1 == "model.safetensors" { sum += $2 } END { print sum }' hub.log)
+  echo "the hub sent $sent bytes of weights of $size"
+  [ "$sent" -ge "$size" ]
+  [ "$sent" -le $((size * 105 / 100)) ]
   says "hf://$name@c{40}" on n2 'nydusctl cache ls'
 
   kubectl create secret docker-registry hub --docker-server=127.0.0.1:4001 --docker-username=token --docker-password=secret

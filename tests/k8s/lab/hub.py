@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """hub.py DIR PORT: a model hub for the lab, which has no route out. Every repository has the files of DIR; `gated` in its name
 needs the token `secret`. It prints the path and the length of each body of a file."""
-import hashlib, json, pathlib, re, sys
+import hashlib, json, os, pathlib, re, sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 COMMIT = "c" * 40
@@ -24,6 +24,11 @@ class Hub(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body if self.command == "GET" else b"")
 
+    def count(self, path: str, body: bytes) -> None:
+        if self.command == "GET":
+            # In one write: `print` mixes the words of several threads.
+            os.write(sys.stdout.fileno(), f"{path} {len(body)}\n".encode())
+
     def do_GET(self) -> None:
         path = self.path.partition(f"/resolve/{COMMIT}/")[2]
         if "gated" not in self.path and "/all-MiniLM-L6-v2/" not in self.path:
@@ -34,9 +39,10 @@ class Hub(BaseHTTPRequestHandler):
             self.send(401, X_Error_Code="GatedRepo")
         elif asked := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers["Range"] or ""):
             start, part = int(asked[1]), files[path][int(asked[1]) : int(asked[2]) + 1]
-            print(path, len(part), flush=True)
+            self.count(path, part)
             self.send(206, part, Content_Range=f"bytes {start}-{start + len(part) - 1}/{len(files[path])}")
         else:
+            self.count(path, files[path])
             self.send(200, files[path], ETag='"%s"' % tree[path].get("lfs", tree[path])["oid"])
 
     do_HEAD = do_GET
