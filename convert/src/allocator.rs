@@ -5,8 +5,7 @@
 pub use crate::compat::allocator::*;
 
 /// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small blocks.
-#[cfg(target_env = "gnu")]
-const MAX_ARENAS: libc::c_int = 1;
+const MAX_ARENAS: u8 = 1;
 
 /// Blocks of this size or more are unmapped when freed. Chunks of 1 MiB stay below it, because the kernel zeroes new mappings page by page
 /// (0.3 s for 300 MB). glibc's dynamic threshold grows up to 32 MiB, and then a layer's growing tables fragment the heap.
@@ -21,10 +20,10 @@ const TRIM_THRESHOLD: libc::c_int = 1 << 20;
 ///
 /// Call this before starting any thread.
 pub fn limit_malloc_arenas() {
+    nydus_host::heap::limit_arenas(MAX_ARENAS);
     // SAFETY: `mallopt` takes two integers and no pointer, and no other thread allocates yet. A rejected setting has no effect.
     #[cfg(target_env = "gnu")]
     unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
         libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD);
     }
@@ -35,12 +34,7 @@ const MIN_TRIM_BOOTSTRAP: u64 = 8 << 20;
 
 /// Releases free heap pages after a tree was dropped, if its bootstrap of `bootstrap` bytes shows that it was large.
 pub fn trim_heap(bootstrap: u64) {
-    if bootstrap < MIN_TRIM_BOOTSTRAP {
-        return;
-    }
-    // SAFETY: `malloc_trim` takes an integer and locks the arenas that it trims.
-    #[cfg(target_env = "gnu")]
-    unsafe {
-        libc::malloc_trim(0);
+    if bootstrap >= MIN_TRIM_BOOTSTRAP {
+        nydus_host::heap::trim();
     }
 }
