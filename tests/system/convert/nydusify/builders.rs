@@ -74,6 +74,7 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
     fixture.convert("app", &[])?;
     let (host, scratch) = (&fixture.registry.host, fixture.scratch.path());
     let (address, context) = (format!("unix://{}/buildkit.sock", scratch.display()), fixture.scratch.dir("context")?);
+    let verifies_diff_ids = !run(Command::new(&buildkitd).arg("--version"))?.contains(" v0.32.");
     let mut daemon = Command::new(buildkitd);
     daemon.args(["--addr", &address, "--containerd-worker=false", "--oci-worker-net=host"]);
     daemon.arg("--root").arg(scratch.join("buildkit")).arg("--otel-socket-path").arg(scratch.join("otel.sock"));
@@ -120,8 +121,8 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
     }
     let build = "buildctl build --frontend dockerfile.v0 --local context=. --local dockerfile=. --output type=image,name=$APP:nydus,push=true";
     match sh("run", "app:nydus\nRUN true", build) {
-        // With the build tag, 0.32 unpacks the blobs. A build from source does not tell its version.
-        Ok(_) => skip_optional("a BuildKit that verifies diff IDs, as 0.33.1 does"),
+        // With the build tag, 0.32 unpacks the blobs.
+        Ok(_) if !verifies_diff_ids => skip_optional("a BuildKit that verifies diff IDs, as 0.33.1 does"),
         refused => fails_with(refused, &["failed to compute cache key"])?,
     }
     sh("linked", "app:nydus\nCOPY --link Dockerfile /built", build)?;
