@@ -31,7 +31,8 @@ def main() -> int:
     results = Results(ROOT, DIRECTORY)
     if not options.table:
         DIRECTORY.mkdir(parents=True, exist_ok=True)
-        with (DIRECTORY / "lock").open("w") as lock:
+        # Beside the results, which may be deleted.
+        with DIRECTORY.with_suffix(".lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:

@@ -27,6 +27,9 @@ def run_main(main: Callable[[], int]) -> None:
     def interrupt(*_: object) -> None:
         if not _is_interrupted.is_set():
             _is_interrupted.set()
+            # Not by `print`, which this handler may have interrupted. The terminal may be gone.
+            with contextlib.suppress(OSError):
+                os.write(2, f"tests: waiting up to {GRACE_SECONDS} s for the tests to end\n".encode())
             raise KeyboardInterrupt
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):

@@ -17,7 +17,9 @@ from .tree import Part, Tree
 STAGE_SECONDS = 60 * 60
 PREPARATION_SECONDS = 120 * 60
 # Variables that select tests or programs, or rewrite expectations. With one of them a stage would not be that stage.
-WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS")
+WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS", "GNUMAKEFLAGS")
+# Variables that change how the programs are compiled or run.
+BUILD_VARIABLE = re.compile(r"\w*RUST(DOC)?FLAGS|RUSTC|C(XX)?FLAGS|CARGO_PROFILE_\w+|CARGO_TARGET_\w+_(RUNNER|LINKER)")
 CAUSE = re.compile(r"^(?:(?:test|scene|program) .*FAILED|campaign: RED|tests: no |tests: the build).*", re.MULTILINE)
 
 
@@ -47,7 +49,7 @@ class Results:
         self._root = root
         self._directory = directory
         self._compiler = output_of("rustc", "-vV", cwd=root)
-        self._flags = sorted(it for it in os.environ.items() if it[0].startswith(("RUSTFLAGS", "CARGO_PROFILE_")))
+        self._flags = sorted(it for it in os.environ.items() if BUILD_VARIABLE.fullmatch(it[0]))
 
     def _place(self, stage: Stage, tree: Tree) -> Path:
         tested = json.dumps([tree.fingerprint(stage.reads), stage.commands, self._compiler, self._flags])
@@ -116,7 +118,7 @@ class Results:
         for stage in stages:
             history = self._history(stage, tree)
             logs = sorted(self._place(stage, tree).glob("*.log"))[-1:]
-            begun = [f"{'':26}running or interrupted: {log}" for log in logs if not log.with_suffix(".json").exists()]
+            begun = [f"{'':26}running, interrupted or not counted: {log}" for log in logs if not log.with_suffix(".json").exists()]
             if not history:
                 lines += [f"{stage.name:14} {'':7}  not run", *begun]
                 continue

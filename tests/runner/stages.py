@@ -6,10 +6,16 @@ from .process import ROOT, output_of
 from .results import Stage
 from .tree import Part
 
+
+def exported(name: str, value: str) -> str:
+    """A statement that fails with a command in the value. As a prefix, or an argument of `export`, the assignment would not."""
+    return f"{name}={value}; export {name};"
+
+
 BUILD = ["tests/setup.sh clients", "tests/run.py --list >/dev/null"]
 # Packages and the chart get the programs that users get.
 RELEASE_BUILD = "SHOAL_TEST_BUILD=1 make build"
-SHIPPED = "SHOAL_PROGRAMS=$(realpath ${CARGO_TARGET_DIR:-target}/release)"
+SHIPPED = exported("SHOAL_PROGRAMS", "$(realpath ${CARGO_TARGET_DIR:-target}/release)")
 LAB_TOOLS = "tests/k8s/lab.sh tools"
 PACKAGED = "containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node"
 
@@ -21,12 +27,13 @@ SIMULATIONS = (
     " --config=profile.release.package.nydus-{scheduler,swarm}.overflow-checks=true"
 )
 # Pods in user namespaces need the lab's newer runc.
-CONTAINERDS = "PATH=$K8S_TOOLS/kube/bin:$PATH SHOAL_CONTAINERD=$(tests/setup.sh containerds)"
+CONTAINERDS = exported("PATH", "$K8S_TOOLS/kube/bin:$PATH") + exported("SHOAL_CONTAINERD", "$(tests/setup.sh containerds)")
+SEAWEEDFS = exported("PATH", "$PATH:$(tests/setup.sh s3)")
 # d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
 RELEASES = (
-    "SHOAL_RELEASED=$(tests/release.sh d2a6b1c nydusd nydus-p2p)/nydusd"
-    " SHOAL_RELEASED_MIRROR=$(tests/release.sh d2a6b1c nydus-p2p)/nydus-p2p"
-    " SHOAL_UNSCOPED_MIRROR=$(tests/release.sh a148f01 nydus-p2p)/nydus-p2p"
+    exported("SHOAL_RELEASED", "$(tests/release.sh d2a6b1c nydusd nydus-p2p)/nydusd")
+    + exported("SHOAL_RELEASED_MIRROR", "$(tests/release.sh d2a6b1c nydus-p2p)/nydus-p2p")
+    + exported("SHOAL_UNSCOPED_MIRROR", "$(tests/release.sh a148f01 nydus-p2p)/nydus-p2p")
 )
 
 # The test programs that are built from `Part.SYSTEM_TESTS`.
@@ -105,7 +112,7 @@ def all_stages() -> list[Stage]:
         Stage(
             "tools",
             system | own,
-            [f"PATH=$PATH:$(tests/setup.sh s3) {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + prose)}"],
+            [f"{SEAWEEDFS} {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + prose)}"],
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),

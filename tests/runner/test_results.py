@@ -100,5 +100,17 @@ class ResultsTest(unittest.TestCase):
         self.assertEqual(self.pending([one]), ["one"])
 
     def test_selecting_variable_is_withheld(self):
-        with mock.patch.dict(os.environ, SHOAL_CASE="one"):
-            self.assertIn("green", self.table_after(stage("one", "test ! -v SHOAL_CASE")))
+        for name in ("SHOAL_CASE", "GNUMAKEFLAGS"):
+            with mock.patch.dict(os.environ, {name: "one"}):
+                self.assertIn("green", self.table_after(stage(name, f"test ! -v {name}")))
+
+    def test_result_holds_only_for_its_flags(self):
+        one = stage("one", "true")
+        self.results.run(one)
+        for name, repeated in [
+            ("CARGO_ENCODED_RUSTFLAGS", [one]),
+            ("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER", [one]),
+            ("CARGO_TARGET_DIR", []),
+        ]:
+            with mock.patch.dict(os.environ, {name: "other"}):
+                self.assertEqual(Results(self.root, self.outside / "results").pending([one]), repeated, name)
