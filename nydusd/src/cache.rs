@@ -49,7 +49,7 @@ pub(crate) use eviction::{Availability, Images};
 pub(crate) use identity::Scope;
 pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
-pub(crate) use provenance::{ChunkKey, Provenance, key};
+pub(crate) use provenance::Provenance;
 pub(crate) use state::{ChunkState, Event};
 pub(crate) use stored::is_verbatim;
 pub use usage::{Usage, usage};

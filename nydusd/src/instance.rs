@@ -243,6 +243,7 @@ impl Instance {
             config: self.spec.config.rafs.prefetch,
             startup_prefetch: self.extensions.startup_prefetch,
             files: self.spec.prefetch_files.clone(),
+            attached_profile: self.spec.source.with_file_name(nydus_rafs::profile::FILE_NAME),
             stop: loaded.stop.clone(),
         }
     }
@@ -454,6 +455,7 @@ impl Instance {
         if before.unwrap_or(0) == 0 && containers > 0 {
             self.prefetch(Scope::Start, &self.store.context.runtime);
         }
+        self.store.prefetcher.recorder.set_unused(containers == 0);
     }
 
     /// Takes over the number of containers from the instance that this one replaces.

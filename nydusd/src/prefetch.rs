@@ -5,6 +5,7 @@
 //! | [`stages`] | the mount | the profile and the prefetch table through [`startup`], then the rest through [`bulk`] |
 //! | [`related`] | the first read of a file | libraries and modules that the file will load |
 //! | [`readahead`] | a miss | the following chunks of the blob |
+//! | [`neighbours`] | a miss, if a round trip is worth many chunks | the chunks on both sides |
 //! | [`large_files`] | a long sequential read | as much of the file as fills the link |
 //! | [`reuse`] | the mount | what other versions of the image have cached, from the disk |
 //! | [`completion`] | long use | all that is missing |
@@ -19,6 +20,7 @@ pub(crate) mod forecast;
 mod image;
 mod large_files;
 mod metrics;
+pub(crate) mod neighbours;
 pub(crate) mod profile;
 pub(crate) mod readahead;
 mod recorder;

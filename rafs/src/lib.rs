@@ -17,6 +17,7 @@ mod error;
 pub mod estargz;
 pub mod flags;
 mod metadata;
+pub mod profile;
 mod record;
 pub mod tree;
 mod v5;

@@ -51,10 +51,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nydus_host::input;
+use nydus_rafs::profile::ChunkKey;
 use nydus_rafs::{Algorithm, BlobId, Chunk, Digest};
 
 use super::identity::{Identity, Scope};
-use super::provenance::ChunkKey;
 
 const MAGIC: [u8; 8] = *b"SHOALRDY";
 const VERSION: u32 = 1;

@@ -16,12 +16,13 @@ use bytes::Bytes;
 use nydus_host::buffer::Buffer;
 use nydus_host::sync::lock;
 use nydus_host::{input, uncached};
+use nydus_rafs::profile::{self, ChunkKey};
 use nydus_rafs::{Chunk, Verified};
 
 use super::directory::CacheDir;
 use super::donations::{Donations, Need};
 use super::identity::Scope;
-use super::provenance::{self, ChunkKey, DONOR, Provenance};
+use super::provenance::{DONOR, Provenance};
 use super::{chunk_map, file};
 
 /// Begins the name of a symbolic link to another cache directory, whose blobs are donors too.
@@ -143,7 +144,7 @@ impl Donors {
     }
 
     fn offer(&self, chunk: &Chunk) -> Option<&Offer> {
-        self.offers.get(&provenance::key(chunk)?).filter(|offer| !offer.has_failed.load(Ordering::Relaxed))
+        self.offers.get(&profile::key(chunk)?).filter(|offer| !offer.has_failed.load(Ordering::Relaxed))
     }
 
     pub(crate) fn has(&self, chunk: &Chunk) -> bool {

@@ -11,6 +11,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use nydus_host::{input, private};
+use nydus_rafs::profile::{ChunkKey, key};
 use nydus_rafs::{BlobId, Chunk};
 
 use super::identity::Scope;
@@ -19,13 +20,6 @@ pub(super) const DONOR: &str = ".donor.";
 pub(super) const REUSED: &str = ".reused";
 /// For the 2^24 chunks that a blob can have.
 const MAX_SIZE: u64 = 16 << 24;
-
-/// The first bytes of a chunk's digest.
-pub(crate) type ChunkKey = [u8; 8];
-
-pub(crate) fn key(chunk: &Chunk) -> Option<ChunkKey> {
-    chunk.digest?.0.first_chunk().copied()
-}
 
 /// The files of one blob in a cache directory. All methods block.
 #[derive(Debug, Clone)]

@@ -13,7 +13,7 @@ use nydus_registry::{Priority, SourceError, Urgency};
 use tokio::sync::OnceCell;
 
 use super::error::ReadError;
-use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
+use super::queue::{FetchPriority, FetchQueue, Permit};
 use super::recovery::Recovery;
 use super::reuse::BlobReuse;
 use super::source::Source;
@@ -35,8 +35,14 @@ const MAX_FORBIDDEN: u32 = 6;
 const FORBIDDEN_PAUSE: Duration = Duration::from_millis(250);
 /// Stored bytes of one request to a source that ignores ranges.
 const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
+/// The least that a round trip is worth. Guesses of this size pay at 200 Mbit/s and 20 ms, because the link idles while a program computes.
+pub(crate) const MIN_WORTH: u64 = 4 << 20;
+/// The cache must have room for the guesses of so many round trips.
+const CACHE_SHARE: u64 = 16;
 /// So many plain bytes of a blob go through the page cache: a start reads them in small parts, and must not wait for the disk.
 const BUFFERED: u64 = 32 << 20;
+/// The same for the bytes of a start that compress by a third or more. That is code, which is read page by page. Weights compress less.
+const BUFFERED_CODE: u64 = 2 << 30;
 
 #[derive(Debug)]
 pub(crate) struct Fetcher {
@@ -53,6 +59,7 @@ pub(crate) struct Fetcher {
     fetches_whole: AtomicBool,
     /// Plain bytes that were requested for readers.
     filled: AtomicU64,
+    filled_code: AtomicU64,
 }
 
 impl Fetcher {
@@ -83,11 +90,17 @@ impl Fetcher {
             cached,
             fetches_whole: false.into(),
             filled: 0.into(),
+            filled_code: 0.into(),
         }))
     }
 
     pub(crate) fn id(&self) -> &BlobId {
         &self.info.id
+    }
+
+    /// Returns the stored bytes that are worth fetching to save a reader one round trip, by the link and the room in the cache.
+    pub(crate) fn worth(&self) -> u64 {
+        self.queue.product().min(self.context.dir.max_ahead() / CACHE_SHARE).max(MIN_WORTH)
     }
 
     /// Returns `None` until a lazy chunk table has been fetched.
@@ -207,7 +220,7 @@ impl Fetcher {
         let (reused, missing) = self.take_from_donors(cached, missing, None);
         let missing = self.with_rest_of_segments(cached, missing, &DemandSignal::default());
         let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
-        let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Urgency::Demand, None));
+        let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, None, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
         Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
     }
@@ -237,7 +250,7 @@ impl Fetcher {
         priority: FetchPriority,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
-        let max = if self.queue.is_contended() { max.min(SMALL_REQUEST) } else { max };
+        let max = if self.queue.is_contended() { max.min(self.queue.request_size()) } else { max };
         let requests = stream::iter(cached.missing_groups(chunks.clone(), max)).map(|group| async move {
             let permit = self.queue.admit(priority, cached.span_len(group.iter().copied())).await;
             self.prefetch_group(group, Some(permit)).await
@@ -287,8 +300,13 @@ impl Fetcher {
         let (span, deadline) = (cached.span(claims.iter().map(Claim::at)), self.context.deadline);
         // Readers may have fetched chunks in its middle while the request was queued.
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
-        let transfers =
-            groups.into_iter().map(|group| self.transfer(cached, group, Urgency::Prefetch, permit.as_ref()));
+        let transfers = groups.into_iter().map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
+        let transfers = async {
+            match permit.as_ref().filter(|permit| permit.is_wide) {
+                Some(_) => Bulk::fixed().of(try_join_all(transfers)).await,
+                None => try_join_all(transfers).await,
+            }
+        };
         let takeover = async {
             signal.raised().await;
             match permit.as_ref().filter(|permit| permit.is_bulk()) {
@@ -297,7 +315,7 @@ impl Fetcher {
             }
         };
         tokio::select! {
-            done = try_join_all(transfers) => done.map(drop),
+            done = transfers => done.map(drop),
             // Dropping the transfers releases their claims to the reader.
             () = takeover => Ok(()),
             // A mirror may queue a request of low priority indefinitely, and the route has its own timeouts.
@@ -349,7 +367,7 @@ impl Fetcher {
         class: Option<FetchPriority>,
     ) -> (ChunkBytes, Vec<Claim>) {
         match &self.reuse {
-            Some(reuse) => reuse.take(cached, claims, |plain| self.fill(class, plain)),
+            Some(reuse) => reuse.take(cached, claims, |plain| self.fill(class, plain, plain)),
             None => (ChunkBytes::new(), claims),
         }
     }
@@ -368,26 +386,30 @@ impl Fetcher {
         }
     }
 
-    /// Decides how `plain` more bytes are written.
-    fn fill(&self, class: Option<FetchPriority>, plain: u64) -> Fill {
+    /// Decides how `plain` more bytes are written, which came as `stored` bytes.
+    fn fill(&self, class: Option<FetchPriority>, plain: u64, stored: u64) -> Fill {
+        let is_code = class.is_none_or(|class| class < FetchPriority::ReadAhead) && plain > stored + stored / 2;
         match class {
             Some(class) if class >= FetchPriority::Bulk => Fill::Background,
+            _ if is_code && self.filled_code.fetch_add(plain, Ordering::Relaxed) < BUFFERED_CODE => Fill::Buffered,
             _ if self.filled.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
             _ => Fill::Streamed,
         }
     }
 
+    /// A prefetch has a `signal`.
     async fn transfer(
         self: &Arc<Self>,
         cached: &CachedBlob,
         claims: Vec<Claim>,
-        urgency: Urgency,
+        signal: Option<&DemandSignal>,
         permit: Option<&Permit>,
     ) -> Result<ChunkBytes, ReadError> {
+        let urgency = if signal.is_some() { Urgency::Prefetch } else { Urgency::Demand };
         let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
-        let fill = self.fill(permit.map(|permit| permit.class), plain);
-        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, fill };
+        let fill = self.fill(permit.map(|permit| permit.class), plain, cached.span_len(claims.iter().map(Claim::at)));
+        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, signal, fill };
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
         if !self.has_fetched.swap(true, Ordering::Relaxed) {
             self.context.runtime.spawn(self.offer());

@@ -3,11 +3,11 @@
 //! Demand reads bypass the queue. Other requests take a [`Permit`] for their bytes, and release it as these arrive. A request is admitted
 //! if the outstanding bytes stay within the limit, or if there are none:
 //!
-//! | when | limit |
+//! | when | limit, by the [bandwidth-delay product](super::link) |
 //! | --- | --- |
-//! | a reader waits | [`CONTENDED`] |
-//! | a reader has waited recently, or the request is for a start | twice the bandwidth-delay product |
-//! | otherwise | [`OPEN`] |
+//! | a reader waits | one and a half times the product |
+//! | a reader has waited recently, or the request is for a start | twice the product |
+//! | otherwise | the same, but at least [`OPEN`] |
 //!
 //! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the process has memory
 //! for them.
@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use nydus_host::window::{Bounds, Window};
@@ -24,11 +24,17 @@ use nydus_registry::Priority;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
+use super::link::{Link, Sample};
+
+/// The least limit.
 const CONTENDED: u64 = 1 << 20;
-/// Also bounds the bytes that have arrived and are still to be decoded.
 const OPEN: u64 = 16 << 20;
-/// Stored bytes of one request while readers compete: with several within the limit, the link does not idle for a round trip between them.
+/// The least size of a request while readers compete: with several within the limit, the link does not idle for a round trip between them.
 pub(crate) const SMALL_REQUEST: u64 = CONTENDED / 2;
+/// Smaller requests would reach [`MAX_REQUESTS`] before the limit, and larger ones would wait for the rate of their one connection.
+const REQUESTS_PER_PRODUCT: u64 = 10;
+/// With a larger product, requests need a connection each, and wider windows at a mirror.
+const WIDE: u64 = 2 * CONTENDED;
 /// Over HTTP/1.1 each request needs a connection.
 pub(crate) const MAX_REQUESTS: usize = 32;
 /// A reader that has waited is likely to wait again within this time.
@@ -105,6 +111,7 @@ struct State {
     bulk: BTreeMap<u64, Priority>,
     readers: usize,
     last_wait: Option<Instant>,
+    /// Those that have not arrived.
     requests: usize,
     /// Bytes of all permits.
     granted: u64,
@@ -112,10 +119,11 @@ struct State {
     outstanding: u64,
     /// Total bytes received.
     delivered: u64,
-    /// Bytes per second: a decaying maximum over recent requests.
-    rate: f64,
-    /// Seconds to the first byte while little is outstanding, smoothed.
-    latency: f64,
+    /// Total bytes of the requests that have ended.
+    finished: u64,
+    /// The last time that a request had to wait for the bytes of others.
+    last_full: Option<Instant>,
+    link: Link,
 }
 
 /// Admits a request, and accounts for its outstanding bytes.
@@ -129,9 +137,13 @@ pub(crate) struct Permit {
     /// Changed under the queue's lock.
     outstanding: AtomicU64,
     since: Instant,
+    first_byte: OnceLock<Duration>,
     delivered_before: u64,
+    finished_before: u64,
     /// Behind many outstanding bytes the time to the first byte measures the backlog, and the limit would feed itself.
     measures_latency: bool,
+    /// Whether it is for a start, and the product exceeds [`WIDE`].
+    pub(super) is_wide: bool,
     /// Set if it has passed the queue, which then does not count it.
     bulk_memory: Option<SemaphorePermit<'static>>,
 }
@@ -158,8 +170,17 @@ impl FetchQueue {
 
     /// Returns how many bytes can be requested at once before a slow link would make them time out.
     pub(crate) fn max_backlog(&self) -> u64 {
-        let state = self.state();
-        if state.rate > 0.0 { (state.rate * (state.latency + MAX_BACKLOG.as_secs_f64())) as u64 } else { u64::MAX }
+        self.state().link.bytes_within(MAX_BACKLOG).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the [bandwidth-delay product](super::link).
+    pub(super) fn product(&self) -> u64 {
+        self.state().link.product()
+    }
+
+    /// Returns the stored bytes that a request should have.
+    pub(crate) fn request_size(&self) -> u64 {
+        (self.state().link.product() / REQUESTS_PER_PRODUCT).max(SMALL_REQUEST)
     }
 
     /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the response.
@@ -174,7 +195,10 @@ impl FetchQueue {
             bytes,
             outstanding: AtomicU64::new(bytes),
             since: Instant::now(),
+            first_byte: OnceLock::new(),
             delivered_before: self.delivered(),
+            finished_before: 0,
+            is_wide: false,
             measures_latency: false,
         })
     }
@@ -224,7 +248,10 @@ impl FetchQueue {
                 bytes,
                 outstanding: AtomicU64::new(bytes),
                 since: Instant::now(),
+                first_byte: OnceLock::new(),
                 delivered_before: state.delivered,
+                finished_before: state.finished,
+                is_wide: class < FetchPriority::ReadAhead && state.link.product() > WIDE,
                 measures_latency: state.outstanding <= SMALL_REQUEST,
                 bulk_memory: None,
             };
@@ -248,12 +275,14 @@ impl State {
     }
 
     fn limit(&self, class: FetchPriority) -> u64 {
+        let product = self.link.product();
         if self.readers > 0 {
-            CONTENDED
+            // With no more than the product in flight, its estimate could not grow.
+            (product + product / 2).max(CONTENDED)
         } else if class < FetchPriority::ReadAhead || self.is_contended() {
-            ((2.0 * self.rate * self.latency) as u64).clamp(CONTENDED, OPEN)
+            (2 * product).max(CONTENDED)
         } else {
-            OPEN
+            (2 * product).max(OPEN)
         }
     }
 
@@ -264,8 +293,12 @@ impl State {
         }
         let ((class, _), (bytes, _)) = self.queue.first_key_value()?;
         let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*class);
-        let has_room = self.requests < MAX_REQUESTS && self.granted < OPEN;
-        (fits && has_room).then(|| self.queue.pop_first()).flatten()
+        // This also bounds the bytes that have arrived and are still to be decoded.
+        if !fits || self.granted >= OPEN.max(3 * self.link.product()) {
+            self.last_full = Some(Instant::now());
+            return None;
+        }
+        (self.requests < MAX_REQUESTS).then(|| self.queue.pop_first()).flatten()
     }
 }
 
@@ -291,7 +324,7 @@ impl Permit {
     /// Releases received bytes, and updates the estimates.
     pub(super) fn arrived(&self, bytes: u64) {
         self.queue.change(|state| {
-            let (before, seconds) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed().as_secs_f64());
+            let (before, took) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed());
             let bytes = bytes.min(before);
             self.outstanding.store(before - bytes, Ordering::Relaxed);
             if !self.is_bulk() {
@@ -300,13 +333,12 @@ impl Permit {
             state.delivered += bytes;
             let met_no_queue =
                 self.measures_latency || state.delivered - bytes - self.delivered_before <= SMALL_REQUEST;
-            if before == self.bytes && met_no_queue && !self.is_bulk() {
-                state.latency = if state.latency > 0.0 { (3.0 * state.latency + seconds) / 4.0 } else { seconds };
+            if self.first_byte.set(took).is_ok() && met_no_queue && !self.is_bulk() {
+                state.link.note_latency(took, Instant::now());
             }
             if bytes > 0 && bytes == before {
-                // A hit in a mirror's cache says nothing about the link.
-                let seconds = seconds.max(state.latency).max(1e-3);
-                state.rate = ((state.delivered - self.delivered_before) as f64 / seconds).max(state.rate * 0.9);
+                state.requests -= usize::from(!self.is_bulk());
+                state.link.note_arrival(state.delivered - self.delivered_before, took);
             }
         });
     }
@@ -319,9 +351,16 @@ impl Drop for Permit {
         }
         self.queue.change(|state| {
             state.bulk.remove(&self.ticket);
-            state.requests -= 1;
             state.granted -= self.bytes;
-            state.outstanding -= self.outstanding.load(Ordering::Relaxed);
+            let left = self.outstanding.load(Ordering::Relaxed);
+            state.requests -= usize::from(left > 0 || self.bytes == 0);
+            state.outstanding -= left;
+            state.finished += self.bytes - left;
+            if let Some(&first_byte) = self.first_byte.get() {
+                let was_full = state.last_full.is_some_and(|at| at >= self.since);
+                let bytes = state.finished - self.finished_before;
+                state.link.note_end(Sample { first_byte, took: self.since.elapsed(), bytes, was_full }, Instant::now());
+            }
         });
     }
 }
@@ -332,6 +371,15 @@ impl Drop for Waiting<'_> {
             state.readers -= 1;
             state.last_wait = Some(Instant::now());
         });
+    }
+}
+
+#[cfg(test)]
+impl FetchQueue {
+    pub(crate) fn assume_product(&self, bytes: u64) {
+        let (link, took) = (&mut self.state().link, Duration::from_secs(1));
+        link.note_latency(took, Instant::now());
+        link.note_end(Sample { first_byte: took, took, bytes, was_full: true }, Instant::now());
     }
 }
 
@@ -411,6 +459,21 @@ mod tests {
         tokio::time::advance(Duration::from_millis(125)).await;
         grants.into_iter().for_each(|permit| permit.arrived(SMALL_REQUEST));
         assert_eq!(admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wide_link_fills_while_a_reader_waits() {
+        let queue = Arc::<FetchQueue>::default();
+        let _reader = queue.wait();
+        let mut granted = 0;
+        for _ in 0..16 {
+            let size = queue.request_size();
+            let grants = admit_all(&queue, FetchPriority::Startup, size);
+            granted = grants.len() as u64 * size;
+            tokio::time::advance(Duration::from_millis(60)).await;
+            grants.into_iter().for_each(|permit| permit.arrived(size));
+        }
+        assert_eq!(granted.div_ceil(CONTENDED), 48);
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,6 +34,27 @@ impl ChunkRequest {
         let chunks = first - before..last + after;
         Some(Self { blob: blob.clone(), stored: cached.span_len(chunks.clone()), chunks })
     }
+
+    /// Extends it over `next`, if that follows closely and the link takes a request of that size.
+    pub(crate) fn absorb(&mut self, next: &Self) -> bool {
+        let follows = Arc::ptr_eq(&self.blob, &next.blob) && self.chunks.start <= next.chunks.start;
+        let Some(cached) = self.blob.try_cached().filter(|_| follows) else { return false };
+        let (size, end) = (self.blob.queue.request_size(), self.chunks.end.max(next.chunks.end));
+        let stored = cached.span_len([self.chunks.start, end - 1]);
+        let gap = stored.saturating_sub(self.stored + next.stored);
+        let fits = stored == self.stored || (stored <= size && gap <= (size - SMALL_REQUEST) / 4 + ranges::GAP);
+        if fits {
+            (self.chunks.end, self.stored) = (end, stored);
+        }
+        fits
+    }
+}
+
+/// Joins each request with those after it that it can [absorb](ChunkRequest::absorb).
+pub(crate) fn coalesce(requests: impl IntoIterator<Item = ChunkRequest>) -> Vec<ChunkRequest> {
+    let mut requests = Vec::from_iter(requests);
+    requests.dedup_by(|next, last| last.absorb(next));
+    requests
 }
 
 /// Merges chunks that are close in `wanted` and at most `gap` stored bytes apart. The requests keep the order of the list.

@@ -5,7 +5,7 @@
 //! names the blob and the chunk.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use nydus_rafs::{BlobId, Chunk};
 use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use super::counters::{Counter, Counters};
 use super::error::ReadError;
@@ -22,11 +23,17 @@ use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Fill, Scope, Stored, is_verbatim, ranges};
+use crate::cache::{
+    CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Event, Fill, Scope, Stored, is_verbatim, ranges,
+};
 use crate::trace::{Activity, TRACE};
 
 /// The largest response whose chunks share its buffer. Each of them keeps all of it in memory.
 const MAX_SHARED: u64 = 4 << 20;
+
+/// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a small share of a core.
+static DECODERS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
 /// Shared by the fetches of one image.
 #[derive(Debug, Clone)]
@@ -60,6 +67,8 @@ pub(super) struct Transfer<'t> {
     pub(super) urgency: Urgency,
     pub(super) priority: Priority,
     pub(super) permit: Option<&'t Permit>,
+    /// Set for a prefetch.
+    pub(super) signal: Option<&'t DemandSignal>,
     /// For large chunks.
     pub(super) fill: Fill,
 }
@@ -216,7 +225,12 @@ impl Transfer<'_> {
             }
             (valid, invalid)
         };
-        if is_demand { work() } else { blocking(work).await.unwrap_or_default() }
+        let Some(signal) = self.signal else { return work() };
+        let _turn = tokio::select! {
+            turn = DECODERS.acquire() => turn.ok(),
+            () = signal.raised() => None,
+        };
+        blocking(work).await.unwrap_or_default()
     }
 }
 

@@ -14,7 +14,7 @@ const MAX_BYTES: u64 = 1 << 30;
 /// The middle of a larger file comes last.
 const LARGE: u64 = 16 << 20;
 /// Bytes at each end of a large file that come first: headers and relocations, and data.
-pub(super) const ENDS: u64 = 4 << 20;
+const ENDS: u64 = 4 << 20;
 
 /// The largest file that `nydusify convert` predicts.
 const PREDICTED: u64 = 48 << 20;

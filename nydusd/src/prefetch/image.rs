@@ -9,9 +9,9 @@ use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 use nydus_registry::Route;
 use tokio_util::sync::CancellationToken;
 
-use super::profile::{Profiles, Ranks};
+use super::profile::{self, Profiles, Ranks, Run};
 use crate::config::Prefetch;
-use crate::fetch::{Fetcher, blocking};
+use crate::fetch::{Fetcher, MIN_WORTH, blocking};
 
 /// Turns profiles off if set to a non-empty value.
 const NO_PROFILES: &str = "NYDUSD_NO_PROFILES";
@@ -27,6 +27,8 @@ pub(crate) struct Image {
     pub(crate) startup_prefetch: bool,
     /// Replaces the image's prefetch table.
     pub(crate) files: Option<Vec<String>>,
+    /// Where the image has a profile, if it brings one along.
+    pub(crate) attached_profile: PathBuf,
     pub(crate) stop: CancellationToken,
 }
 
@@ -49,9 +51,20 @@ impl Image {
         self.cache_dir.as_deref().filter(|_| is_enabled).map(Profiles::below)
     }
 
-    /// Returns the ranks of the chunks that earlier starts have read. Blocks.
+    /// Returns what earlier starts have read, on this node and in its cluster. Blocks.
+    pub(super) fn recorded_runs(&self) -> Vec<Run> {
+        self.profiles().map(|profiles| profiles.runs(&self.route.place())).unwrap_or_default()
+    }
+
+    /// Returns the ranks of the chunks in those runs and in the image's own profile. Blocks.
     pub(super) fn profile(&self) -> Ranks {
-        self.profiles().map(|profiles| profiles.ranks(&self.route.place())).unwrap_or_default()
+        let attached = self.profiles().map(|_| profile::read(&self.attached_profile)).unwrap_or_default();
+        nydus_rafs::profile::ranks(self.recorded_runs().into_iter().chain(attached))
+    }
+
+    /// Returns the stored bytes that are worth fetching to save a reader one round trip. All blobs have the same link.
+    pub(super) fn worth(&self) -> u64 {
+        self.blobs.first().map_or(MIN_WORTH, |blob| blob.worth())
     }
 
     /// Resolves an absolute path without following symbolic links.

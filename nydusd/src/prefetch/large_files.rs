@@ -13,7 +13,7 @@ use super::forecast::Forecast;
 use super::readahead::continues_file;
 use super::window::MAX_CHUNKS;
 use crate::cache::CachedBlob;
-use crate::fetch::{FetchPriority, Fetcher};
+use crate::fetch::{FetchPriority, Fetcher, MIN_WORTH};
 
 /// Stored bytes that a file must have left. The ordinary read-ahead reaches as far.
 pub(super) const MIN_REST: u64 = 16 << 20;
@@ -149,9 +149,12 @@ impl Reader {
             (window.size(), window.share())
         });
         let room = blob.context.dir.max_ahead().min(blob.queue.max_backlog()) / (size / share);
-        let earned = AHEAD_FACTOR * cached.span_len([self.first, self.at]).max(MIN_REST / 2);
+        // This much keeps the link busy through a round trip. A wide link need not be found out again by the window.
+        let usual = 2 * blob.worth();
+        let least = if blob.worth() > MIN_WORTH { usual } else { size.min(usual) };
+        let earned = AHEAD_FACTOR * cached.span_len([self.first, self.at]).max(usual);
         // Readers that have stopped still have a share for a while.
-        let ahead = share.max(size.min(MIN_REST / 2)).min(room).min(if yields { MIN_REST / 2 } else { earned });
+        let ahead = share.max(least).min(room).min(if yields { usual } else { earned });
         let request = match blob.context.max_request {
             DEFAULT_REQUEST => (size / REQUESTS).min(ahead / 2).clamp(DEFAULT_REQUEST, MAX_REQUEST),
             configured => configured,

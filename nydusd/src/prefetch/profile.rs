@@ -1,18 +1,12 @@
-//! Startup profiles: the order in which earlier starts have read their chunks.
+//! Keeps [startup profiles](nydus_rafs::profile) in the cache directory.
 //!
-//! One file below the cache directory holds the last three runs for a repository. Chunks are identified by a prefix of their digest, so a
-//! profile also applies to the chunks that a new tag shares with the old one. It affects only the order of fetches.
-//!
-//! ```text
-//!   "shoalprf"  u32 version (1)  u32 runs, the latest first: { u32 chunks, 8 bytes for each }  u32 CRC-32C of all that
-//! ```
-//!
-//! Integers are little-endian. An invalid file counts as no profile.
+//! One file holds the last three runs for a repository, of any tag. It affects only the order of fetches, and an invalid one counts as no
+//! profile.
 
 mod files;
 pub(super) mod shared;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -21,25 +15,12 @@ use std::time::SystemTime;
 
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
+pub(crate) use nydus_rafs::profile::{ChunkKey, Ranks, Run, key};
+use nydus_rafs::profile::{MAX_RUNS, MAX_SIZE, decode, encode, ranks};
 use tempfile::NamedTempFile;
 
-pub(crate) use crate::cache::{ChunkKey, key};
-
-const MAX_RUNS: usize = 3;
-/// Chunks of one run: 256 KiB.
-pub(crate) const MAX_CHUNKS: usize = 32_768;
 /// Bytes of all profiles; the oldest are deleted first.
 const CAPACITY: u64 = 16 << 20;
-const MAX_FILE_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
-
-const MAGIC: &[u8; 8] = b"shoalprf";
-const VERSION: u32 = 1;
-
-/// The chunks that one start read, in order.
-pub(crate) type Run = Vec<ChunkKey>;
-
-/// The expected order of chunks, the lowest rank first.
-pub(crate) type Ranks = HashMap<ChunkKey, usize>;
 
 /// The profiles in one cache directory.
 #[derive(Debug, Clone)]
@@ -59,20 +40,13 @@ impl Profiles {
         self.dir.join(&digest[..32])
     }
 
-    /// Returns the lowest rank of each chunk in a repository's runs, here and in the cluster.
-    pub(crate) fn ranks(&self, repository: &str) -> Ranks {
-        let mut ranks = HashMap::new();
-        for run in [self.read(repository), self.read(&shared::name(repository))].concat() {
-            for (rank, name) in run.into_iter().enumerate() {
-                ranks.entry(name).and_modify(|known: &mut usize| *known = rank.min(*known)).or_insert(rank);
-            }
-        }
-        ranks
+    /// Returns a repository's runs, here and in the cluster.
+    pub(super) fn runs(&self, repository: &str) -> Vec<Run> {
+        [repository, &shared::name(repository)].into_iter().flat_map(|name| read(&self.path(name))).collect()
     }
 
-    fn read(&self, repository: &str) -> Vec<Run> {
-        let bytes = input::read(&self.path(repository), MAX_FILE_SIZE).unwrap_or_default();
-        decode(&bytes).unwrap_or_default()
+    pub(crate) fn ranks(&self, repository: &str) -> Ranks {
+        ranks(self.runs(repository))
     }
 
     /// Saves a run, and prunes old runs and profiles.
@@ -80,7 +54,7 @@ impl Profiles {
         // Two images of a repository may be mounted here. Between processes, the last writer wins.
         static ADDING: Mutex<()> = Mutex::new(());
         let _alone = ADDING.lock().unwrap_or_else(PoisonError::into_inner);
-        with_run(self.read(repository), run).map_or(Ok(()), |runs| self.write(repository, &runs))
+        with_run(read(&self.path(repository)), run).map_or(Ok(()), |runs| self.write(repository, &runs))
     }
 
     fn write(&self, repository: &str, runs: &[Run]) -> io::Result<()> {
@@ -113,6 +87,11 @@ impl Profiles {
     }
 }
 
+/// Returns the runs in a file; none if it is missing or invalid.
+pub(super) fn read(path: &Path) -> Vec<Run> {
+    decode(&input::read(path, MAX_SIZE).unwrap_or_default()).unwrap_or_default()
+}
+
 /// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a real start.
 fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
     let contains_run = |known: &Run| {
@@ -122,57 +101,15 @@ fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
     if runs.iter().any(contains_run) {
         return None;
     }
+    // A start is saved at each of its pauses.
+    runs.retain(|earlier| !run.starts_with(earlier));
     runs.insert(0, run);
     runs.truncate(MAX_RUNS);
     Some(runs)
 }
 
-fn encode(runs: &[Run]) -> Vec<u8> {
-    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes();
-    let mut bytes = MAGIC.to_vec();
-    bytes.extend(VERSION.to_le_bytes());
-    bytes.extend(number(runs.len()));
-    for run in runs {
-        let run = &run[..run.len().min(MAX_CHUNKS)];
-        bytes.extend(number(run.len()));
-        bytes.extend(run.iter().flatten());
-    }
-    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    bytes
-}
-
-/// Returns `None` for a damaged file or another version.
-fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
-    let (body, sum) = bytes.split_last_chunk::<4>()?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
-        return None;
-    }
-    let mut rest = body.strip_prefix(MAGIC)?;
-    let mut number = || -> Option<(u32, &[u8])> {
-        let (number, after) = rest.split_first_chunk::<4>()?;
-        rest = after;
-        Some((u32::from_le_bytes(*number), after))
-    };
-    let (version, _) = number()?;
-    let (count, mut rest) = number()?;
-    if version != VERSION || count as usize > MAX_RUNS {
-        return None;
-    }
-    let mut runs = Vec::new();
-    for _ in 0..count {
-        let (chunks, after) = rest.split_first_chunk::<4>()?;
-        let chunks = usize::try_from(u32::from_le_bytes(*chunks)).ok().filter(|chunks| *chunks <= MAX_CHUNKS)?;
-        let (names, after) = after.split_at_checked(chunks.checked_mul(8)?)?;
-        runs.push(names.chunks_exact(8).filter_map(|name| name.try_into().ok()).collect());
-        rest = after;
-    }
-    rest.is_empty().then_some(runs)
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     fn run(names: std::ops::Range<u64>) -> Run {
@@ -202,13 +139,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let profiles = Profiles::below(dir.path());
         profiles.add("r", run(0..9)).unwrap();
-        let whole = fs::read(profiles.path("r")).unwrap();
-        for cut in 0..whole.len() {
-            assert_eq!(decode(&whole[..cut]), None, "cut at {cut}");
-            let mut wrong = whole.clone();
-            wrong[cut] ^= 4;
-            assert_eq!(decode(&wrong), None, "another byte at {cut}");
-        }
         fs::write(profiles.path("r"), vec![0; 10 << 20]).unwrap();
         assert!(profiles.ranks("r").is_empty());
         profiles.add("r", run(0..2)).unwrap();
@@ -216,8 +146,10 @@ mod tests {
     }
 
     #[test]
-    fn long_run_is_truncated() {
-        assert_eq!(decode(&encode(&[run(0..40_000)])), Some(vec![run(0..(256 << 10) / 8)]));
+    fn pauses_of_one_start_displace_no_other() {
+        let saved =
+            [90..91, 0..1, 0..2, 0..3].into_iter().try_fold(Vec::new(), |runs, names| with_run(runs, run(names)));
+        assert_eq!(saved, Some(vec![run(0..3), run(90..91)]));
     }
 
     #[test]
@@ -233,12 +165,5 @@ mod tests {
         profiles.add("r", run(0..2)).unwrap();
         assert!(!profiles.dir.join("older").exists() && profiles.dir.join("old").exists());
         assert_eq!(profiles.ranks("r").len(), 2);
-    }
-
-    proptest! {
-        #[test]
-        fn runs_round_trip(runs in proptest::collection::vec(proptest::collection::vec(any::<ChunkKey>(), 0..50), 0..4)) {
-            prop_assert_eq!(decode(&encode(&runs)), Some(runs));
-        }
     }
 }

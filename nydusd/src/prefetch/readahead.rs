@@ -7,6 +7,7 @@ use nydus_rafs::Chunk;
 
 use super::forecast::Forecast;
 use super::large_files::{self, LargeFileReaders, MIN_REST};
+use super::neighbours::Neighbours;
 use super::window::{MAX_CHUNKS, Windows};
 use crate::cache::{BLOCK, CachedBlob};
 use crate::fetch::{FetchPriority, Fetcher, Waiting};
@@ -24,6 +25,8 @@ const BEYOND_FILE: u64 = 128 << 10;
 pub(crate) struct ReadAhead {
     blob: Arc<Fetcher>,
     windows: Mutex<Windows>,
+    /// `None` if nothing is fetched after a miss.
+    neighbours: Option<Neighbours>,
     /// `None` if sequential readers get no window.
     large_files: Option<LargeFileReaders>,
 }
@@ -46,7 +49,8 @@ struct Plan {
 impl ReadAhead {
     pub(super) fn new(blob: Arc<Fetcher>, window_chunks: u32, amplify: u64) -> Self {
         let large_files = (window_chunks > 0).then(LargeFileReaders::default);
-        Self { blob, large_files, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
+        let neighbours = (amplify > 0).then(Neighbours::default);
+        Self { blob, neighbours, large_files, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
     }
 
     fn windows(&self) -> MutexGuard<'_, Windows> {
@@ -94,7 +98,13 @@ impl ReadAhead {
             }
         }
         let waiting = (waits && !is_long).then(|| self.blob.queue.wait());
-        let mut deferred = (!is_expected).then_some(Plan { read, reach, priority });
+        let unrequested = read.clone().find(|&at| waits && !is_expected && cached.is_missing(at));
+        let has_neighbours = self
+            .neighbours
+            .as_ref()
+            .zip(unrequested)
+            .is_some_and(|(neighbours, at)| neighbours.on_miss(&self.blob, cached, at));
+        let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
         // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with its bytes.
         if let Some(plan) = deferred.take_if(|_| follows_files) {
             self.start(plan);

@@ -1,26 +1,27 @@
 //! Records the order in which a start first reads its chunks, for the [profile].
 //!
-//! Recording begins with the first read, and ends when the start is idle or exceeds a limit.
+//! Recording begins with the first read. A server may pause for minutes while it loads a model from elsewhere, so a pause only saves what
+//! there is so far. Recording ends at a pause of an image without containers, or at a limit.
 
 use std::collections::HashSet;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nydus_rafs::Chunk;
+use nydus_rafs::profile::MAX_CHUNKS;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::profile::shared::SharedProfile;
-use super::profile::{self, ChunkKey, MAX_CHUNKS, Profiles, Run};
+use super::profile::{self, ChunkKey, Profiles, Run};
+use crate::fetch::blocking;
 
-/// A start is over after this time without a new chunk.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
-/// Stored bytes of a start.
-pub(super) const MAX_BYTES: u64 = 1 << 30;
+/// A start is saved after this time without a new chunk.
+const PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(180);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
@@ -33,9 +34,8 @@ pub(crate) struct Recorder {
 struct Log {
     seen: HashSet<ChunkKey>,
     run: Run,
-    bytes: u64,
-    /// The stored range of the last chunk.
-    stored: Range<u64>,
+    /// Whether the image is known to have no container.
+    is_unused: bool,
     /// The first and the last time that a new chunk was read.
     times: Option<(Instant, Instant)>,
 }
@@ -45,11 +45,11 @@ impl Recorder {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn is_on(&self) -> bool {
+    fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
     }
 
-    pub(super) fn begin(&self) {
+    pub(crate) fn begin(&self) {
         self.on.store(true, Ordering::Relaxed);
     }
 
@@ -67,11 +67,6 @@ impl Recorder {
             }
             if log.seen.insert(name) {
                 log.run.push(name);
-                // The chunks of a batch share their stored bytes.
-                if log.stored != chunk.stored {
-                    log.bytes += chunk.stored.end - chunk.stored.start;
-                    log.stored = chunk.stored.clone();
-                }
                 let first = match log.times {
                     Some((first, _)) => first,
                     None => {
@@ -84,7 +79,16 @@ impl Recorder {
         }
     }
 
-    /// Records until the start is over or `stop` is cancelled, and saves and shares the run.
+    pub(crate) fn set_unused(&self, is_unused: bool) {
+        self.log().is_unused = is_unused;
+    }
+
+    /// Returns what the running recording has so far.
+    pub(crate) fn run(&self) -> Run {
+        self.log().run.clone()
+    }
+
+    /// Saves and shares the run at each pause, until the start is over or `stop` is cancelled.
     pub(super) async fn record_into(
         self: Arc<Self>,
         profiles: Profiles,
@@ -92,41 +96,58 @@ impl Recorder {
         shared: Option<SharedProfile>,
         stop: CancellationToken,
     ) {
-        let run = stop.run_until_cancelled(self.record()).await.unwrap_or_else(|| self.end());
-        let chunks = run.len();
-        if chunks > 0 {
-            let own = run.clone();
-            tokio::task::spawn_blocking(move || match profiles.add(&repository, own) {
-                Ok(()) => tracing::debug!(repository, chunks, "startup profile saved"),
-                Err(error) => tracing::debug!(%error, "cannot save startup profile"),
-            });
-            if let Some(shared) = shared {
-                shared.add(run).await;
+        let mut saved = 0;
+        loop {
+            let goes_on = stop.run_until_cancelled(self.next_pause(saved)).await.unwrap_or(false);
+            let run = self.run();
+            if run.len() > saved {
+                saved = run.len();
+                let (profiles, name, own) = (profiles.clone(), repository.clone(), run.clone());
+                match blocking(move || profiles.add(&name, own)).await {
+                    Some(Err(error)) => tracing::debug!(%error, "cannot save startup profile"),
+                    _ => tracing::debug!(repository, chunks = saved, "startup profile saved"),
+                }
+                if let Some(shared) = &shared {
+                    shared.add(run).await;
+                }
+            }
+            if !goes_on {
+                break;
             }
         }
-    }
-
-    /// Records until the start is over. If the future is dropped, call [`Recorder::end`].
-    pub(crate) async fn record(&self) -> Run {
-        self.begin();
-        self.began.notified().await;
-        while !self.log().is_over(Instant::now()) {
-            tokio::time::sleep(IDLE_TIMEOUT / 5).await;
-        }
-        self.end()
-    }
-
-    /// Stops recording and returns the run.
-    pub(crate) fn end(&self) -> Run {
         self.on.store(false, Ordering::Relaxed);
-        std::mem::take(&mut *self.log()).run
+        *self.log() = Log::default();
+    }
+
+    /// Waits for a pause after more than `saved` chunks, or for the end. Returns whether the recording goes on.
+    async fn next_pause(&self, saved: usize) -> bool {
+        if saved == 0 {
+            self.began.notified().await;
+        }
+        loop {
+            {
+                let (log, now) = (self.log(), Instant::now());
+                if !self.is_on() || log.is_over(now) {
+                    return false;
+                }
+                if log.run.len() > saved && log.pause(now) >= PAUSE {
+                    return true;
+                }
+            }
+            tokio::time::sleep(PAUSE / 5).await;
+        }
     }
 }
 
 impl Log {
+    fn pause(&self, now: Instant) -> Duration {
+        self.times.map_or(Duration::ZERO, |(_, last)| now - last)
+    }
+
     fn is_over(&self, now: Instant) -> bool {
-        let late = |(first, last): (Instant, Instant)| now - last >= IDLE_TIMEOUT || now - first >= MAX_DURATION;
-        self.times.is_some_and(late) || self.run.len() >= MAX_CHUNKS || self.bytes >= MAX_BYTES
+        self.pause(now) >= if self.is_unused { PAUSE } else { MAX_PAUSE }
+            || self.times.is_some_and(|(first, _)| now - first >= MAX_DURATION)
+            || self.run.len() >= MAX_CHUNKS
     }
 }
 
@@ -150,24 +171,52 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn recording_ends_when_idle() {
-        let reads = Recorder::default();
-        let read = async |contents: &[u8], then: u64| {
-            let chunks: Vec<Chunk> = contents.iter().map(|content| chunk(*content)).collect();
-            reads.note(&chunks);
-            tokio::time::sleep(Duration::from_secs(then)).await;
-        };
+    /// Reads the chunks of each step, and then pauses for its seconds. Returns the runs that are saved.
+    async fn record(is_unused: bool, steps: &[(&[u8], u64)]) -> Vec<Run> {
+        let recorder = Recorder::default();
+        recorder.begin();
+        recorder.set_unused(is_unused);
         let program = async {
-            // The start begins long after the mount, and lasts longer than the idle timeout.
-            tokio::time::sleep(Duration::from_secs(1000)).await;
-            read(&[7, 8], 4).await;
-            read(&[8], 0).await;
-            read(&[9, 7], 20).await;
-            assert!(!reads.is_on());
-            read(&[10], 0).await;
+            // A start may begin long after the mount.
+            tokio::time::sleep(2 * MAX_DURATION).await;
+            for (contents, pause) in steps {
+                recorder.note(&Vec::from_iter(contents.iter().map(|content| chunk(*content))));
+                tokio::time::sleep(Duration::from_secs(*pause)).await;
+            }
         };
-        let (run, ()) = tokio::join!(reads.record(), program);
-        assert_eq!(run, [7, 8, 9].map(|content| profile::key(&chunk(content)).unwrap()));
+        let saving = async {
+            let mut saved = Vec::<Run>::new();
+            while recorder.next_pause(saved.last().map_or(0, Vec::len)).await {
+                saved.push(recorder.run());
+            }
+            saved
+        };
+        let (mut saved, ()) = tokio::join!(saving, program);
+        saved.push(recorder.run());
+        saved.dedup();
+        saved
+    }
+
+    fn run(contents: &[u8]) -> Run {
+        contents.iter().map(|content| profile::key(&chunk(*content)).unwrap()).collect()
+    }
+
+    const STEPS: &[(&[u8], u64)] = &[(&[7, 8], 4), (&[8], 0), (&[9, 7], 120), (&[10], 200), (&[11], 0)];
+
+    #[tokio::test(start_paused = true)]
+    async fn recording_outlasts_the_pause_of_a_server() {
+        assert_eq!(record(false, STEPS).await, [run(&[7, 8, 9]), run(&[7, 8, 9, 10])]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recording_ends_with_the_last_container() {
+        assert_eq!(record(true, STEPS).await, [run(&[7, 8, 9])]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recording_of_a_busy_server_ends() {
+        let contents = Vec::from_iter(0..=255);
+        let steps = Vec::from_iter(contents.chunks(1).map(|one| (one, 4)));
+        assert_eq!(record(false, &steps).await, [run(&contents[..225])]);
     }
 }

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `/etc/passwd` or `/etc/group`, by the runtime when it creates a container | the C library and the shell |
 //! | an ELF program or library | the rest of it, and the libraries that it needs |
+//! | several libraries of a directory, as by `ldconfig`, on a wide link | the headers of the others there |
 //! | a module | its package |
 //! | modules of two packages in one directory | the other packages there |
 //! | two other files with one extension in a directory | the same, with these files as modules |
@@ -28,26 +29,30 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use nydus_rafs::{FormatError, Ino, Kind, elf};
 use tokio::sync::mpsc;
 
-use super::file_list::{self, ENDS};
+use super::file_list;
 use super::forecast::Forecast;
-use super::image::Image;
+use super::image::{BlobRange, Image};
 use super::profile::{self, Ranks};
-use crate::fetch::ReadError;
-use fetcher::{RelatedFetcher, Relation, peek};
+use crate::fetch::{MIN_WORTH, ReadError};
+use fetcher::{BUDGET, RelatedFetcher, Relation, peek};
 use index::{Index, Language, Package};
 
-/// Files of one load that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
+/// Files of one load that are followed, for each MiB that a round trip is worth. More indicate a copy of the tree, for which read-ahead in
+/// blob order is faster.
+const FILES_PER_MIB: u64 = 1024;
+/// Reports of readers that wait to be followed, and modules of one package.
 pub(super) const MAX_FILES: usize = 4096;
-/// Stored bytes that are fetched for one load of an image.
-const BUDGET: u64 = 128 << 20;
 /// The index is dropped after this time without work.
 const IDLE: Duration = Duration::from_secs(10);
-/// Of a larger program only the [`ENDS`] are fetched.
+/// Of a larger program, only [a round trip's worth](Image::worth) is fetched at each end.
 const WHOLE_PROGRAM: u64 = 24 << 20;
-/// Plain bytes of a package, of its siblings together, and of one of their modules.
-const PACKAGE: u64 = 12 << 20;
-const SIBLINGS: u64 = 24 << 20;
+/// Plain bytes of a package, and of its siblings together, in round trips' worth.
+const PACKAGE: u64 = 3;
+const SIBLINGS: u64 = 6;
+/// Plain bytes of one of their modules.
 const MODULE: u64 = 1 << 20;
+/// A program that opens so many libraries of a directory, which no other library needs, is going through all of them.
+const SCAN: usize = 3;
 /// A launcher or a compiler's driver is at most this large. So are the programs that are fetched for it, each and together.
 const LAUNCHER: u64 = 2 << 20;
 const HELPERS: u64 = 6 << 20;
@@ -80,19 +85,23 @@ pub(super) enum Access {
 /// Follows the opened files, from the first unexpected miss on.
 pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Access>) {
     forecast.first_unexpected_miss().await;
-    let (mut seen, mut budget) = (Seen::default(), BUDGET);
-    while budget > 0
-        && seen.files.len() < MAX_FILES
+    let (mut seen, mut spent) = (Seen::default(), 0);
+    while !has_ended(&image, &seen, spent)
         && let Some(first) = opened.recv().await
     {
         let catalog = match image.compute(Catalog::of).await {
             Ok(catalog) => catalog,
             Err(error) => return tracing::warn!(%error, "read-ahead: cannot read the image's tree"),
         };
-        let follower = Follower { image: &image, catalog, fetcher: RelatedFetcher::new(forecast.clone(), budget) };
+        let follower = Follower { image: &image, catalog, fetcher: RelatedFetcher::new(forecast.clone(), spent) };
         follower.run(first, &mut opened, &mut seen).await;
-        budget = follower.fetcher.budget();
+        spent = follower.fetcher.spent();
     }
+}
+
+fn has_ended(image: &Image, seen: &Seen, spent: u64) -> bool {
+    let worth = image.worth();
+    spent >= BUDGET * worth || seen.files.len() as u64 >= FILES_PER_MIB * (worth >> 20)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +122,8 @@ struct Seen {
     misses: HashMap<Ino, Option<HashSet<u64>>>,
     /// The number of packages read in each directory.
     children: HashMap<Package, usize>,
+    /// The number of libraries in each directory that were opened although no other file needs them.
+    libraries: HashMap<Ino, usize>,
 }
 
 /// Lookup tables for one image.
@@ -170,7 +181,7 @@ impl Follower<'_> {
     async fn run(&self, first: Access, opened: &mut mpsc::Receiver<Access>, seen: &mut Seen) {
         let mut steps = FuturesUnordered::new();
         let mut followed = self.on_access(first, seen, &steps);
-        while self.fetcher.budget() > 0 && seen.files.len() < MAX_FILES {
+        while !has_ended(self.image, seen, self.fetcher.spent()) {
             if let Err(error) = followed {
                 // Demand reads retry a failing source and report its errors.
                 tracing::debug!(%error, "read-ahead of related files failed");
@@ -205,6 +216,14 @@ impl Follower<'_> {
                     && !self.catalog.basics.contains(&file);
                 if may_launch && seen.launchers.insert(file) {
                     steps.push(Box::pin(self.helpers(file, attr.size)));
+                }
+                if let Some(directory) = self.catalog.index.directory_of_library(file)
+                    && self.image.worth() > MIN_WORTH
+                    && !seen.files.contains(&file)
+                    && !self.catalog.table.contains(&file)
+                    && *seen.libraries.entry(directory).and_modify(|count| *count += 1).or_insert(1) == SCAN
+                {
+                    steps.push(Box::pin(self.headers_in(directory)));
                 }
                 self.follow(file, seen, steps)?;
             }
@@ -245,12 +264,12 @@ impl Follower<'_> {
         let Some(package) = index.package_of(file).filter(|_| !is_basic) else { return Ok(()) };
         let reads = *seen.packages.entry(package).and_modify(|count| *count += 1).or_insert(1);
         if reads == if matches!(package.1, Language::Other(_)) { 2 } else { 1 } {
-            steps.push(Box::pin(self.modules(package, PACKAGE, Relation::Package)));
+            steps.push(Box::pin(self.modules(package, PACKAGE * self.image.worth(), Relation::Package)));
         }
         if let Some(parent) = index.parent_of(package).filter(|_| reads == 1)
             && *seen.children.entry(parent).and_modify(|count| *count += 1).or_insert(1) == 2
         {
-            steps.push(Box::pin(self.modules(parent, SIBLINGS, Relation::Siblings)));
+            steps.push(Box::pin(self.modules(parent, SIBLINGS * self.image.worth(), Relation::Siblings)));
         }
         Ok(())
     }
@@ -302,19 +321,42 @@ impl Follower<'_> {
 
     /// Fetches a program or library. Data files may be executable too, so a program must have the ELF magic.
     async fn code(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
-        // The dynamic section is usually in the last chunk.
-        let headers = [self.image.ranges(file, 0..1)?, self.image.ranges(file, size.saturating_sub(1)..size)?].concat();
+        let headers = self.headers(file, size)?;
         let code = async {
             if self.catalog.index.is_library(file) || self.read(file, 0..size.min(64)).await?.starts_with(elf::MAGIC) {
-                let code = match size {
-                    ..=WHOLE_PROGRAM => self.image.ranges(file, 0..size)?,
-                    _ => [self.image.ranges(file, 0..ENDS)?, self.image.ranges(file, size - ENDS..size)?].concat(),
+                let ends = self.image.worth();
+                let code = if size <= WHOLE_PROGRAM.max(2 * ends) {
+                    self.image.ranges(file, 0..size)?
+                } else {
+                    [self.image.ranges(file, 0..ends)?, self.image.ranges(file, size - ends..size)?].concat()
                 };
                 self.fetcher.fetch(&code, Relation::Code).await?;
             }
             Ok(())
         };
         try_join(self.fetcher.fetch(&headers, Relation::Headers).err_into(), code).await.map(|_| Vec::new())
+    }
+
+    /// Returns the first and the last byte of a file. The dynamic section is usually in the last chunk.
+    fn headers(&self, file: Ino, size: u64) -> Result<Vec<BlobRange>, FormatError> {
+        Ok([self.image.ranges(file, 0..1)?, self.image.ranges(file, size.saturating_sub(1)..size)?].concat())
+    }
+
+    /// Fetches the headers of the libraries in a directory.
+    async fn headers_in(&self, directory: Ino) -> Result<Vec<Ino>, FollowError> {
+        let (bootstrap, mut ranges) = (&self.image.bootstrap, Vec::new());
+        let mut bytes = SIBLINGS * self.image.worth();
+        for entry in bootstrap.entries(directory, 0)?.take(MAX_FILES) {
+            let file = entry?.ino;
+            if self.catalog.index.is_library(file) {
+                let size = bootstrap.attr(file)?.size;
+                let Some(left) = bytes.checked_sub(size.min(2 * u64::from(bootstrap.chunk_size()))) else { break };
+                bytes = left;
+                ranges.extend(self.headers(file, size)?);
+            }
+        }
+        self.fetcher.fetch(&ranges, Relation::Package).await?;
+        Ok(Vec::new())
     }
 
     /// Returns the libraries that a file needs.

@@ -8,7 +8,7 @@ use nydus_rafs::Bootstrap;
 use tokio::sync::Semaphore;
 
 use super::image::Image;
-use crate::cache::{self, BLOCK, CacheDir, ChunkState, Donors, Wanted};
+use crate::cache::{BLOCK, CacheDir, ChunkState, Donors, Wanted};
 use crate::fetch::{ChunkRef, FetchPriority, Fetcher, Reuse, blocking};
 
 /// The copy leaves the disk to the start for this long.
@@ -32,7 +32,9 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
         for (index, blob) in (0u16..).zip(blobs) {
             let mut add = |chunk: &_, is_missing: bool| {
                 wanted.total += 1;
-                wanted.chunks.extend(cache::key(chunk).filter(|_| is_missing).map(|key| (key, index.into())));
+                wanted
+                    .chunks
+                    .extend(nydus_rafs::profile::key(chunk).filter(|_| is_missing).map(|key| (key, index.into())));
             };
             match blob.try_cached() {
                 Some(cached) => {

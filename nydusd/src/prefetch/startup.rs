@@ -13,9 +13,9 @@ use super::bulk::{Failures, RateLimiter};
 use super::forecast::Forecast;
 use super::large_files;
 use super::profile::{self, ChunkKey};
-use super::recorder::{MAX_BYTES, MAX_DURATION};
+use super::recorder::MAX_DURATION;
 use crate::cache::ranges;
-use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, MAX_REQUESTS, Permit, merge};
+use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, Permit, merge};
 
 /// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A request costs a registry
 /// (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
@@ -30,7 +30,7 @@ const WHOLE_PIECE_COST: u64 = PIECE / 4;
 /// Fetches `wanted` in order, at up to `rate` bytes per second (0: no limit).
 pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
     let room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
-    let requests = plan(wanted, MAX_BYTES.min(room));
+    let requests = plan(wanted, room);
     forecast.expect(request_numbers(&requests));
     let failures = &Failures::default();
     let requests = requests.into_iter().enumerate().collect();
@@ -41,7 +41,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         }
         queue.next(forecast).await.map(|next| (next, queue))
     });
-    let work = admitted.for_each_concurrent(MAX_REQUESTS, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
+    let work = admitted.for_each_concurrent(None, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
         let is_bulk = blob.try_cached().is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
         let fetch = blob.prefetch_group(chunks.collect(), Some(permit));
         let outcome = if is_bulk { Bulk::fixed().of(fetch).await } else { fetch.await };
@@ -70,7 +70,11 @@ impl Queue {
                 self.position = missed;
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
-            let request = self.requests.remove(&self.position)?;
+            let mut request = self.requests.remove(&self.position)?;
+            while self.requests.get(&(self.position + 1)).is_some_and(|next| request.absorb(next)) {
+                self.position += 1;
+                self.requests.remove(&self.position);
+            }
             let (blob, cached) = (&request.blob, request.blob.try_cached()?);
             let span = cached.span(request.chunks.clone().filter(|&at| cached.is_missing(at)));
             if span.is_empty() {

@@ -7,6 +7,7 @@ mod fake;
 mod kills;
 mod layers;
 mod model;
+mod neighbours;
 mod prefetching;
 mod reuse;
 mod sharing;

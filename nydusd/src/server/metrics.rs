@@ -56,7 +56,10 @@ pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
 pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let instance = mounted_at(daemon, "Profile", id)?;
     let failed = |error: String| ApiError::internal(format!("Profile({error:?})"));
-    let list = move || anyhow::Ok(instance.image(&*instance.load()?).profiled_files()?);
+    let list = move || {
+        let loaded = instance.load()?;
+        anyhow::Ok(loaded.prefetcher.profiled_files(&instance.image(&loaded))?)
+    };
     let listed = tokio::task::spawn_blocking(list).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
     Reply::json(&files)

@@ -73,7 +73,7 @@ enum Command {
     /// Print the image name and digest of a model, an artifact or an upload
     #[command(after_help = mirror::URLS)]
     Image(image::Options),
-    /// List the files of an image's startup profile, for `nydusify optimize --prefetch-files`
+    /// List the files of an image's startup profile, for `nydusify profile` and `nydusify optimize`
     Profile(profile::Options),
     /// Trace what reads wait for while containers start
     Trace(trace::Options),
@@ -132,7 +132,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Preheat(options) => preheat::run(options, cli.raw).await,
         Command::Top(options) => top::run(options, cli.sock, cli.raw).await,
         Command::Image(options) => image::run(options, cli.raw).await,
-        Command::Profile(options) => profile::run(&client(), options).await,
+        Command::Profile(options) => profile::run(options, cli.sock).await,
         Command::Trace(options) => print(&trace::run(&client(), &options, cli.raw).await?),
         Command::Cache(options) => cache::run(options, cli.sock, cli.raw).await,
         Command::Swarm(options) => print(&swarm::run(&options, cli.raw).await?),

@@ -1,66 +1,24 @@
 //! Exports a profile as a list of files.
 
-use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
-
-use nydus_rafs::{FormatError, Kind};
+use nydus_rafs::{FormatError, profile};
 use serde_json::{Value, json};
 
-use crate::prefetch::Image;
+use crate::prefetch::{Image, Prefetcher};
 
-impl Image {
-    /// Lists the files that earlier starts have read, in order, in the format of `nydusify optimize --prefetch-files`. Blocks.
-    pub(crate) fn profiled_files(&self) -> Result<Value, FormatError> {
-        let ranks = self.profile();
-        let mut chunks = HashMap::new();
-        for (index, _) in (0u16..).zip(&self.blobs) {
-            for chunk in self.bootstrap.chunks(index)?.all() {
-                if let Some(rank) = super::key(chunk).and_then(|key| ranks.get(&key)) {
-                    chunks.insert((index, chunk.plain.start), *rank);
-                }
-            }
-        }
-        let bootstrap = &self.bootstrap;
-        let (mut files, mut open) = (Vec::new(), vec![(bootstrap.root(), PathBuf::from("/"))]);
-        let mut seen = HashSet::new();
-        while let Some((ino, path)) = open.pop().filter(|_| !chunks.is_empty()) {
-            let attr = bootstrap.attr(ino)?;
-            if attr.kind == Kind::Directory {
-                // A crafted image may contain a directory cycle.
-                if !seen.insert(ino) {
-                    continue;
-                }
-                for entry in bootstrap.entries(ino, 0)? {
-                    let entry = entry?;
-                    if !matches!(entry.name.as_encoded_bytes(), b"." | b"..") {
-                        open.push((entry.ino, path.join(entry.name)));
-                    }
-                }
-                continue;
-            }
-            if attr.kind != Kind::Regular {
-                continue;
-            }
-            let (mut first, mut ranges, mut whole) = (usize::MAX, Vec::<(u64, u64)>::new(), true);
-            for extent in bootstrap.extents(ino, 0..attr.size)? {
-                let extent = extent?;
-                let Some(rank) = chunks.get(&(extent.blob, extent.plain.start)) else {
-                    whole = false;
-                    continue;
-                };
-                first = first.min(*rank);
-                match ranges.last_mut() {
-                    Some((at, size)) if *at + *size == extent.file.start => *size = extent.file.end - *at,
-                    _ => ranges.push((extent.file.start, extent.file.end - extent.file.start)),
-                }
-            }
+impl Prefetcher {
+    /// Lists the files that starts have read, also one that is still going on, in order and in the format of `nydusify optimize
+    /// --prefetch-files`. Blocks.
+    pub(crate) fn profiled_files(&self, image: &Image) -> Result<Value, FormatError> {
+        let ranks = profile::ranks(image.recorded_runs().into_iter().chain([self.recorder.run()]));
+        let mut files = Vec::new();
+        profile::visit_files(&image.bootstrap, |file| {
             // JSON cannot hold a name that is not UTF-8.
-            if let Some(path) = path.to_str().filter(|_| !ranges.is_empty()) {
-                files
-                    .push((first, if whole { json!({"path": path}) } else { json!({"path": path, "ranges": ranges}) }));
-            }
-        }
+            let Some(((first, ranges), path)) = file.ranked(&ranks).zip(file.path.to_str()) else { return };
+            let ranges = Vec::from_iter(ranges.into_iter().map(|range| (range.start, range.end - range.start)));
+            let is_whole = ranges == [(0, file.size)];
+            files.push((first, if is_whole { json!({"path": path}) } else { json!({"path": path, "ranges": ranges}) }));
+        })?;
         files.sort_by_key(|(first, _)| *first);
-        Ok(json!({"version": "v1", "files": files.into_iter().map(|(_, file)| file).collect::<Vec<_>>()}))
+        Ok(json!({"version": "v1", "files": Vec::from_iter(files.into_iter().map(|(_, file)| file))}))
     }
 }

@@ -7,11 +7,13 @@ use futures::future::join;
 use futures::stream::{FuturesUnordered, TryStreamExt};
 
 use crate::cache::{ChunkBytes, ClaimResult, DemandSignal};
-use crate::fetch::{ChunkRequest, FetchPriority, ReadError, merge};
+use crate::fetch::{ChunkRequest, FetchPriority, ReadError, coalesce, merge};
 use crate::prefetch::forecast::Forecast;
 use crate::prefetch::image::BlobRange;
 use crate::prefetch::reuse;
 
+/// Stored bytes that are fetched for one load of an image, as a multiple of what a round trip is worth.
+pub(crate) const BUDGET: u64 = 32;
 /// Unneeded stored bytes between two chunks of one request.
 const GAP: u64 = 128 << 10;
 
@@ -34,17 +36,17 @@ pub(crate) enum Relation {
 #[derive(Debug)]
 pub(crate) struct RelatedFetcher {
     forecast: Arc<Forecast>,
-    /// Stored bytes that it may still request.
-    budget: AtomicU64,
+    /// Stored bytes of the budget, including those of a request that has exceeded it.
+    spent: AtomicU64,
 }
 
 impl RelatedFetcher {
-    pub(crate) fn new(forecast: Arc<Forecast>, budget: u64) -> Self {
-        Self { forecast, budget: AtomicU64::new(budget) }
+    pub(crate) fn new(forecast: Arc<Forecast>, spent: u64) -> Self {
+        Self { forecast, spent: AtomicU64::new(spent) }
     }
 
-    pub(crate) fn budget(&self) -> u64 {
-        self.budget.load(Relaxed)
+    pub(crate) fn spent(&self) -> u64 {
+        self.spent.load(Relaxed)
     }
 
     /// Fetches the absent chunks of `ranges`, roughly in order.
@@ -60,7 +62,8 @@ impl RelatedFetcher {
         let (offered, wanted) = reuse::split(wanted).await;
         let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
         let fits = |request: &ChunkRequest| room.checked_sub(request.stored).inspect(|left| room = *left).is_some();
-        let requests = merge(&wanted, GAP).into_iter().take_while(fits).map(|request| self.send(request, priority));
+        let requests =
+            coalesce(merge(&wanted, GAP)).into_iter().take_while(fits).map(|request| self.send(request, priority));
         join(requests.collect::<FuturesUnordered<_>>().try_collect(), reuse::copy(&offered, priority)).await.0
     }
 
@@ -72,8 +75,7 @@ impl RelatedFetcher {
         let permit = blob.queue.admit(priority, stored).await;
         let Some(cached) = blob.try_cached().filter(|_| !blob.fetches_whole()) else { return Ok(()) };
         let missing = cached.span_len(chunks.clone().filter(|&at| cached.is_missing(at)));
-        if self.budget.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(missing)).is_err() {
-            self.budget.store(0, Relaxed);
+        if self.spent.fetch_add(missing, Relaxed) + missing > BUDGET * blob.worth() {
             return Ok(());
         }
         blob.prefetch_group(chunks.collect(), Some(permit)).await

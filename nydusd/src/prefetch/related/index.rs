@@ -127,6 +127,10 @@ impl Index {
         self.library_directories.contains_key(&file)
     }
 
+    pub(super) fn directory_of_library(&self, file: Ino) -> Option<Ino> {
+        self.library_directories.get(&file).copied()
+    }
+
     /// Finds a library by its file name, preferably beside the library that needs it.
     pub(super) fn library(&self, name: &OsStr, needed_by: Option<Ino>) -> Option<Ino> {
         let names = std::iter::successors(Some(name), |name| self.links.get(*name).map(OsString::as_os_str));

@@ -133,18 +133,13 @@ fn recorder_keeps_first_read_order() {
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
     let reads = fixture.store.prefetcher.recorder.clone();
-    let recording = fixture.runtime().spawn({
-        let reads = reads.clone();
-        async move { reads.record().await }
-    });
-    wait::until("recording has started", || reads.is_on()).unwrap();
+    reads.begin();
     // From the source, from the cache, and twice.
     for at in [7, 9, 3, 7] {
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
-    recording.abort();
     let names = |at: [usize; 3]| at.map(|at| profile::key(&sample.chunks[at]).unwrap()).to_vec();
-    assert_eq!(reads.end(), names([7, 9, 3]));
+    assert_eq!(reads.run(), names([7, 9, 3]));
 }
 
 #[test]

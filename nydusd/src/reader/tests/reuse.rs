@@ -2,7 +2,7 @@
 
 use super::fake::Fault;
 use super::*;
-use crate::cache::{self, Donors, Scope, Wanted};
+use crate::cache::{Donors, Scope, Wanted};
 use crate::fetch::Reuse;
 
 /// Returns a process whose scan has not ended.
@@ -37,7 +37,10 @@ fn late_scan_ends_a_stalled_read() {
         std::thread::scope(|scope| {
             scope.spawn(|| new.check(&blob, 0..5000));
             wait::until("the request", || fixture.requests() == 2).unwrap();
-            let wanted = || Wanted { chunks: [(cache::key(&new.chunks[0]).unwrap(), 0)].into(), ..Wanted::default() };
+            let wanted = || Wanted {
+                chunks: [(nydus_rafs::profile::key(&new.chunks[0]).unwrap(), 0)].into(),
+                ..Wanted::default()
+            };
             reuse.set_donors(Donors::scan(dir.path(), reuse.repository, wanted).into());
         });
         assert_eq!(fixture.requests(), 2);

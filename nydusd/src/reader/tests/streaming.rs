@@ -9,7 +9,7 @@ use super::prefetching::{large, of};
 use super::*;
 use crate::fetch::ChunkRef;
 use crate::prefetch::readahead::rest_of_file;
-use crate::prefetch::related::fetcher::{RelatedFetcher, Relation, peek};
+use crate::prefetch::related::fetcher::{BUDGET, RelatedFetcher, Relation, peek};
 use crate::prefetch::{BlobRange, PrefetchMetrics, startup};
 
 fn chunks(blob: &BlobReader, at: impl IntoIterator<Item = usize>) -> Vec<ChunkRef> {
@@ -147,12 +147,12 @@ fn startup_cap_counts_gaps() {
 fn related_files_respect_budget() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
-    let (blob, fetcher) =
-        (fixture.open(&sample), RelatedFetcher::new(fixture.store.prefetcher.forecast.clone(), 1 << 20));
+    let (blob, budget) = (fixture.open(&sample), BUDGET * crate::fetch::MIN_WORTH);
+    let fetcher = RelatedFetcher::new(fixture.store.prefetcher.forecast.clone(), budget - (1 << 20));
     let range = |plain| BlobRange { blob: blob.fetcher.clone(), plain };
     fixture.runtime().block_on(fetcher.fetch(&[range(0..sample.len())], Relation::Code)).unwrap();
     let asked: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
-    assert!((1..=1 << 20).contains(&asked) && fetcher.budget() == 0, "{asked}");
+    assert!((1..=1 << 20).contains(&asked) && fetcher.spent() >= budget, "{asked}");
     assert_eq!(fixture.runtime().block_on(peek(&range(5..50))).unwrap(), sample.plain(5..50));
     assert_eq!(fixture.runtime().block_on(peek(&range(sample.chunks[29].plain.clone()))), None);
     assert_eq!(PrefetchMetrics::of([&blob.fetcher]).hit_chunks, 0);

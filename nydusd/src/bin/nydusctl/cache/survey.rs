@@ -56,6 +56,8 @@ pub(crate) struct Image {
     pub(crate) containers: Option<u32>,
     /// The snapshot keys of its containers.
     pub(super) snapshots: Vec<String>,
+    /// The socket of the daemon that has mounted it, and its mountpoint there.
+    pub(crate) mount: Option<(PathBuf, String)>,
 }
 
 impl Image {
@@ -226,6 +228,17 @@ impl Survey {
         (self.images.iter().map(|image| (image.clone(), cached(image))).collect(), notes.collect())
     }
 
+    /// Returns the images that a user means by `typed`.
+    pub(crate) fn named(&self, typed: &str) -> anyhow::Result<Vec<&Image>> {
+        let ids = super::select::select(self, typed)?.images;
+        Ok(self.images.iter().filter(|image| ids.contains(&image.id)).collect())
+    }
+
+    /// Prints what could not be asked.
+    pub(crate) fn print_notes(&self) {
+        self.notes.iter().for_each(|note| super::terminal::note(&format!("Note: {}", note.text)));
+    }
+
     /// Whether there is a note of at least this severity.
     pub(super) fn lacks(&self, severity: Severity) -> bool {
         self.notes.iter().any(|note| note.severity >= severity)
@@ -269,6 +282,7 @@ impl Survey {
             reused: None,
             containers: Some(containers.len() as u32),
             snapshots: containers,
+            mount: None,
         }));
         self.ask_root(&root).await;
         // A daemon that has not answered may have other limits, or none.
@@ -336,6 +350,7 @@ impl Survey {
                 self.images.len() - 1
             });
             self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
+            self.images[at].mount = Some((socket.to_owned(), mountpoint.clone()));
             self.images[at].complete = complete.get(&mountpoint).copied();
             self.images[at].reused = reused.get(&mountpoint).copied();
             self.images[at].blobs.extend(mounted.blobs.keys().cloned());

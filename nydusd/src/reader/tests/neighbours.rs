@@ -1,0 +1,85 @@
+//! What a miss takes with it on a wide link.
+
+use super::*;
+use crate::fetch::MIN_WORTH;
+use crate::prefetch::neighbours::Neighbours;
+
+const MIB: usize = 1 << 20;
+const WORTH: u64 = 8 << 20;
+/// The size of a small file.
+const MODULE: usize = MIB / 8 - 1;
+
+/// Opens a blob whose chunks are not compressed, and are never read.
+fn layout(fixture: &Fixture, sizes: &[usize]) -> Arc<BlobReader> {
+    let mut sample = Sample::new(1, &vec![1; sizes.len()]);
+    let (mut plain, mut stored) = (0, 0);
+    for (chunk, size) in sample.chunks.iter_mut().zip(sizes) {
+        (chunk.plain, chunk.stored) = (plain..plain + *size as u64, stored..stored + *size as u64);
+        (plain, stored) = (chunk.plain.end.next_multiple_of(4096), chunk.stored.end);
+    }
+    (sample.info.plain_size, sample.info.stored_size) = (plain, stored);
+    fixture.open(&sample)
+}
+
+/// Returns the first and the last chunk that each miss takes.
+fn taken(sizes: &[usize], worth: u64, misses: &[usize]) -> Vec<Option<(usize, usize)>> {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let (blob, neighbours) = (layout(&fixture, sizes), Neighbours::default());
+    let ends = |chunks: Vec<usize>| (chunks[0], chunks[chunks.len() - 1]);
+    misses.iter().map(|at| neighbours.choose(blob.view(), *at, worth).map(ends)).collect()
+}
+
+fn library(chunks: usize) -> Vec<usize> {
+    [vec![MIB; chunks - 1], vec![5]].concat()
+}
+
+#[test]
+fn radius_doubles_within_one_file() {
+    let sizes = [library(10), library(200), library(10)].concat();
+    assert_eq!(
+        taken(&sizes, WORTH, &[100, 105, 95, 125, 158, 195, 12]),
+        [(96, 104), (97, 113), (79, 111), (93, 157), (126, 190), (163, 209), (10, 16)].map(Some)
+    );
+}
+
+#[test]
+fn module_takes_small_files_across_a_library() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let blob = layout(&fixture, &[vec![MODULE; 10], library(20), vec![MODULE; 100]].concat());
+    let chunks = Neighbours::default().choose(blob.view(), 8, WORTH).unwrap();
+    assert_eq!(chunks, Vec::from_iter((0..8).chain([9]).chain(30..62)));
+}
+
+#[test]
+fn slow_link_and_headers_take_nothing() {
+    let sizes = [library(100), library(100)].concat();
+    assert_eq!(taken(&sizes, MIN_WORTH, &[50, 51]), [None; 2]);
+    assert_eq!(taken(&sizes, WORTH, &[0, 100]), [None; 2]);
+}
+
+#[test]
+fn random_reads_take_nothing_until_two_are_close() {
+    let misses = Vec::from_iter((1..=20).map(|jump| 100 * jump).chain([1503, 50]));
+    let taken = taken(&library(2100), WORTH, &misses);
+    assert!(taken[..8].iter().all(Option::is_some) && taken[8..20].iter().all(Option::is_none), "{taken:?}");
+    assert_eq!(taken[20..], [Some((1499, 1507)), Some((46, 54))]);
+}
+
+#[test]
+fn backward_reader_finds_its_chunks_only_on_a_wide_link() {
+    let sample = Sample::new(3, &[MIB / 16; 12]);
+    for is_wide in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let fixture = Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default());
+        let blob = fixture.open(&sample);
+        if is_wide {
+            blob.fetcher.queue.assume_product(WORTH);
+        }
+        sample.check(&blob, sample.chunks[10].plain.clone());
+        let first = if is_wide { 0 } else { sample.chunks[10].plain.start };
+        wait::until("the read-ahead", || blob.is_ready(first..sample.len())).unwrap();
+        assert_eq!(blob.is_ready(sample.chunks[9].plain.clone()), is_wide);
+    }
+}

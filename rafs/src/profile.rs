@@ -1,0 +1,182 @@
+//! The format of startup profiles: the order in which starts have read their chunks.
+//!
+//! Chunks are identified by a prefix of their digest, so a profile also applies to the chunks that a new image shares with the old one.
+//!
+//! ```text
+//!   "shoalprf"  u32 version (1)  u32 runs, the latest first: { u32 chunks, 8 bytes for each }  u32 CRC-32C of all that
+//! ```
+//!
+//! Integers are little-endian.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::path::PathBuf;
+
+use crate::{Bootstrap, Chunk, FormatError, Kind};
+
+/// The name of the profile that an image brings along, beside its bootstrap.
+pub const FILE_NAME: &str = "startup.profile";
+/// Runs of one profile.
+pub const MAX_RUNS: usize = 3;
+/// Chunks of one run: 256 KiB.
+pub const MAX_CHUNKS: usize = 32_768;
+/// Bytes of one profile.
+pub const MAX_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
+
+const MAGIC: &[u8; 8] = b"shoalprf";
+const VERSION: u32 = 1;
+
+/// The first bytes of a chunk's digest.
+pub type ChunkKey = [u8; 8];
+
+/// The chunks that one start read, in order.
+pub type Run = Vec<ChunkKey>;
+
+/// The expected order of chunks, the lowest rank first.
+pub type Ranks = HashMap<ChunkKey, usize>;
+
+/// Returns `None` for a chunk without a digest.
+pub fn key(chunk: &Chunk) -> Option<ChunkKey> {
+    chunk.digest?.0.first_chunk().copied()
+}
+
+/// Returns the lowest rank of each chunk in any of the runs.
+pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
+    let mut ranks = Ranks::new();
+    for (rank, key) in runs.into_iter().flat_map(|run| run.into_iter().enumerate()) {
+        ranks.entry(key).and_modify(|known| *known = rank.min(*known)).or_insert(rank);
+    }
+    ranks
+}
+
+/// Leaves out the chunks of a run beyond [`MAX_CHUNKS`].
+pub fn encode(runs: &[Run]) -> Vec<u8> {
+    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes();
+    let mut bytes = MAGIC.to_vec();
+    bytes.extend(VERSION.to_le_bytes());
+    bytes.extend(number(runs.len()));
+    for run in runs {
+        let run = &run[..run.len().min(MAX_CHUNKS)];
+        bytes.extend(number(run.len()));
+        bytes.extend(run.iter().flatten());
+    }
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    bytes
+}
+
+/// Returns `None` for a damaged file or another version.
+pub fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
+    let (body, sum) = bytes.split_last_chunk::<4>()?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
+        return None;
+    }
+    let mut rest = body.strip_prefix(MAGIC)?;
+    let mut number = || -> Option<(u32, &[u8])> {
+        let (number, after) = rest.split_first_chunk::<4>()?;
+        rest = after;
+        Some((u32::from_le_bytes(*number), after))
+    };
+    let (version, _) = number()?;
+    let (count, mut rest) = number()?;
+    if version != VERSION || count as usize > MAX_RUNS {
+        return None;
+    }
+    let mut runs = Vec::new();
+    for _ in 0..count {
+        let (chunks, after) = rest.split_first_chunk::<4>()?;
+        let chunks = usize::try_from(u32::from_le_bytes(*chunks)).ok().filter(|chunks| *chunks <= MAX_CHUNKS)?;
+        let (names, after) = after.split_at_checked(chunks.checked_mul(8)?)?;
+        runs.push(names.chunks_exact(8).filter_map(|name| name.try_into().ok()).collect());
+        rest = after;
+    }
+    rest.is_empty().then_some(runs)
+}
+
+/// A regular file of an image.
+#[derive(Debug)]
+pub struct File {
+    /// Its absolute path.
+    pub path: PathBuf,
+    /// Its length in bytes.
+    pub size: u64,
+    /// The bytes that each of its chunks holds, in order. Chunks without a digest are left out.
+    pub chunks: Vec<(Range<u64>, ChunkKey)>,
+}
+
+impl File {
+    /// Returns the lowest rank of its chunks, and the byte ranges of all that have one.
+    pub fn ranked(&self, ranks: &Ranks) -> Option<(usize, Vec<Range<u64>>)> {
+        let mut ranges = Vec::<Range<u64>>::new();
+        for (bytes, _) in self.chunks.iter().filter(|(_, key)| ranks.contains_key(key)) {
+            match ranges.last_mut() {
+                Some(last) if last.end == bytes.start => last.end = bytes.end,
+                _ => ranges.push(bytes.clone()),
+            }
+        }
+        Some((*self.chunks.iter().filter_map(|(_, key)| ranks.get(key)).min()?, ranges))
+    }
+}
+
+/// Passes each regular file of an image to `visit`, once for each of its names.
+pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) -> Result<(), FormatError> {
+    let mut keys = HashMap::new();
+    for (blob, _) in (0u16..).zip(bootstrap.blobs()) {
+        bootstrap.visit_chunks(blob, |chunk| keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key))))?;
+    }
+    let mut directories = vec![(bootstrap.root(), PathBuf::from("/"))];
+    // A crafted image may contain a directory cycle.
+    let mut seen = HashSet::from([bootstrap.root()]);
+    while let Some((directory, above)) = directories.pop() {
+        for entry in bootstrap.entries(directory, 0)? {
+            let entry = entry?;
+            match entry.kind {
+                Kind::Directory if seen.insert(entry.ino) => directories.push((entry.ino, above.join(entry.name))),
+                Kind::Regular => {
+                    let size = bootstrap.attr(entry.ino)?.size;
+                    let mut chunks = Vec::new();
+                    for extent in bootstrap.extents(entry.ino, 0..size)? {
+                        let extent = extent?;
+                        chunks.extend(keys.get(&(extent.blob, extent.plain.start)).map(|key| (extent.file, *key)));
+                    }
+                    visit(File { path: above.join(entry.name), size, chunks });
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn run(keys: Range<u64>) -> Run {
+        keys.map(u64::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn damage_is_noticed() {
+        let whole = encode(&[run(0..9)]);
+        for cut in 0..whole.len() {
+            assert_eq!(decode(&whole[..cut]), None, "cut at {cut}");
+            let mut wrong = whole.clone();
+            wrong[cut] ^= 4;
+            assert_eq!(decode(&wrong), None, "another byte at {cut}");
+        }
+    }
+
+    #[test]
+    fn long_run_is_truncated() {
+        assert_eq!(decode(&encode(&[run(0..40_000)])), Some(vec![run(0..(256 << 10) / 8)]));
+    }
+
+    proptest! {
+        #[test]
+        fn runs_round_trip(runs in proptest::collection::vec(proptest::collection::vec(any::<ChunkKey>(), 0..50), 0..4)) {
+            prop_assert_eq!(decode(&encode(&runs)), Some(runs));
+        }
+    }
+}
