@@ -13,6 +13,7 @@ pub mod layout;
 pub mod location;
 pub mod mount;
 pub mod optimize;
+pub mod profile;
 pub mod progress;
 pub mod reverse;
 pub mod store;

@@ -3,5 +3,6 @@
 pub mod file_list;
 pub mod patterns;
 pub mod predict;
+pub(crate) mod profile;
 
 pub use crate::compat::prefetch::*;

@@ -30,7 +30,7 @@ pub(crate) use merged::Merged;
 const MAX_MEMORY: u64 = 4 << 30;
 /// Bytes of the files beside the bootstrap in a bootstrap layer.
 const MAX_TABLES: u64 = 1 << 30;
-const BOOTSTRAP: &str = "image.boot";
+pub(crate) const BOOTSTRAP: &str = "image.boot";
 
 /// What [`build`] has found.
 #[derive(Debug, Default, Serialize)]

@@ -13,10 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_rafs::{Algorithm, Digest};
+use nydus_rafs::{Algorithm, Digest, profile};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, StartupFiles, Statement};
+use nydus_registry::signed_index::{
+    self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, StartupFiles, StartupProfile, Statement,
+};
+use serde_json::Value;
 
 use super::download;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
@@ -68,8 +71,7 @@ pub async fn index(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Vec<Indexed>> {
-    let repository = Repository::of(location)?;
-    let destination = Destination::new(location.clone(), image.clone(), location);
+    let publisher = Publisher::new(image, location, key, progress)?;
     let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
     let mut indexed = Vec::new();
     for found in &found {
@@ -79,28 +81,23 @@ pub async fn index(
             config["rootfs"].is_object() || found.manifest.layers.is_empty(),
             "it is an artifact, and no container image"
         );
-        let parts = ["os", "architecture", "variant"].into_iter().filter_map(|part| config[part].as_str());
-        let platform = Vec::from_iter(parts).join("/");
+        let platform = platform(&config);
         if config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) || found.manifest.layers.is_empty() {
             tracing::warn!(platform, "passing over an image that has no layers, or is not for Linux");
             continue;
         }
         let scratch = tempfile::tempdir_in(work_dir)
             .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
-        let run = Run {
-            repository,
-            destination: &destination,
-            key,
-            scratch: scratch.path(),
-            progress,
-            command: Command::of(&config),
-            has_built: false.into(),
-        };
-        let diff_ids = fetch::diff_ids(&config, found.manifest.layers.len())?;
-        indexed.push(run.image(found, &diff_ids, platform.clone()).await.with_context(|| format!("for {platform}"))?);
+        let one = publisher.index(found, &config, scratch.path(), async || Ok(None)).await;
+        indexed.push(one.with_context(|| format!("for {platform}"))?);
     }
     ensure!(!indexed.is_empty(), "it has no image for Linux with layers");
     Ok(indexed)
+}
+
+fn platform(config: &Value) -> String {
+    let parts = ["os", "architecture", "variant"].into_iter().filter_map(|part| config[part].as_str());
+    Vec::from_iter(parts).join("/")
 }
 
 fn descriptor(Blob { digest, size }: Blob) -> Descriptor {
@@ -110,6 +107,66 @@ fn descriptor(Blob { digest, size }: Blob) -> Descriptor {
 fn sha256(digest: &str) -> anyhow::Result<Digest> {
     let parsed = digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
     parsed.with_context(|| format!("unsupported digest {digest:?}: push the image with sha256 digests"))
+}
+
+/// Reads and writes the artifacts of one key in one repository.
+pub(super) struct Publisher<'p> {
+    repository: Repository<'p>,
+    destination: Destination,
+    key: &'p SigningKey,
+    progress: &'p Progress,
+}
+
+impl<'p> Publisher<'p> {
+    pub(super) fn new(
+        image: &Reference,
+        location: &'p Location,
+        key: &'p SigningKey,
+        progress: &'p Progress,
+    ) -> anyhow::Result<Self> {
+        let destination = Destination::new(location.clone(), image.clone(), location);
+        Ok(Self { repository: Repository::of(location)?, destination, key, progress })
+    }
+
+    fn run<'r>(&'r self, scratch: &'r Path, command: Option<Command>) -> Run<'r> {
+        let Self { repository, destination, key, progress } = self;
+        Run { repository: *repository, destination, key, scratch, progress, command, has_built: false.into() }
+    }
+
+    /// Indexes one image. `profile` is called once `scratch` has the bootstrap; if it returns none, the image keeps the one that it has.
+    pub(super) async fn index(
+        &self,
+        found: &FetchedManifest,
+        config: &Value,
+        scratch: &Path,
+        profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
+    ) -> anyhow::Result<Indexed> {
+        let diff_ids = fetch::diff_ids(config, found.manifest.layers.len())?;
+        self.run(scratch, Command::of(config)).image(found, &diff_ids, platform(config), profile).await
+    }
+
+    /// Writes the bootstrap of an indexed image into `scratch`, with its profile if it has one.
+    pub(super) async fn download(&self, found: &FetchedManifest, scratch: &Path) -> anyhow::Result<()> {
+        let unsigned = "it has no index that this key has signed";
+        let image = Descriptor::of("", &found.bytes).digest;
+        let keys = [self.key.public()];
+        let artifact = self.repository.manifest(&signed_index::tag(&image, &keys[0].id())).await?.context(unsigned)?;
+        let artifact: Manifest = serde_json::from_slice(&artifact.bytes).context(unsigned)?;
+        let run = self.run(scratch, None);
+        let mut statements = Vec::new();
+        for layer in &found.manifest.layers {
+            let statement = Statement::verified(&artifact, sha256(&layer.digest)?, &keys).context(unsigned)?;
+            run.read_back(&statement).await?;
+            statements.push(statement);
+        }
+        let diff_ids = Vec::from_iter(statements.iter().map(|statement| format!("sha256:{}", statement.diff_id)));
+        run.merge(&found.manifest.layers, &diff_ids, &statements).await?;
+        if let Some(StartupProfile { blob, .. }) = StartupProfile::verified(&artifact, &image, &keys) {
+            let bytes = fetch::blob(&self.destination.location, &descriptor(blob), blob.size).await?;
+            tokio::fs::write(scratch.join(profile::FILE_NAME), bytes).await.context("writing to the work directory")?;
+        }
+        Ok(())
+    }
 }
 
 /// The work on one platform.
@@ -130,7 +187,13 @@ impl Run<'_> {
         self.scratch.join(layer.to_string())
     }
 
-    async fn image(&self, found: &FetchedManifest, diff_ids: &[String], platform: String) -> anyhow::Result<Indexed> {
+    async fn image(
+        &self,
+        found: &FetchedManifest,
+        diff_ids: &[String],
+        platform: String,
+        profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
+    ) -> anyhow::Result<Indexed> {
         let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
         let tag = signed_index::tag(&subject.digest, &self.key.public().id());
         let before = self.repository.manifest(&tag).await?.map(|document| document.bytes);
@@ -144,9 +207,11 @@ impl Run<'_> {
         statements.sort_by_key(|statement| statement.layer);
         let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
         let startup = self.startup_files(&subject.digest, merged, earlier).await?;
+        let profile = self.profile(&subject.digest, profile().await?, earlier).await?;
 
+        let described = serde_json::to_value(&subject)?;
         let bytes =
-            Bytes::from(signed_index::manifest(&serde_json::to_value(&subject)?, &statements, startup, self.key));
+            Bytes::from(signed_index::manifest_with_profile(&described, &statements, startup, profile, self.key));
         let was_there = before.as_ref() == Some(&bytes);
         let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
         self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
@@ -275,6 +340,26 @@ impl Run<'_> {
         self.destination.push_bytes(&descriptor(list).digest, bytes.into()).await?;
         self.verify(list).await.context(READING_BACK)?;
         Ok(Some(StartupFiles { image, list }))
+    }
+
+    /// Leaves a `new` profile in the registry, or else returns the earlier one.
+    async fn profile<'i>(
+        &self,
+        image: &'i str,
+        new: Option<Vec<u8>>,
+        earlier: &Manifest,
+    ) -> anyhow::Result<Option<StartupProfile<'i>>> {
+        let earlier = StartupProfile::verified(earlier, image, &[self.key.public()]);
+        let Some(bytes) = new else {
+            let Some(kept) = earlier else { return Ok(None) };
+            let verified = self.verify(kept.blob).await;
+            return verified.map(|()| earlier).context("reading its startup profile; `nydusify profile` replaces it");
+        };
+        let blob = Blob { digest: Algorithm::Sha256.digest(&bytes), size: bytes.len() as u64 };
+        self.destination.push_bytes(&descriptor(blob).digest, bytes.into()).await?;
+        self.verify(blob).await.context(READING_BACK)?;
+        let revision = earlier.map_or(1, |earlier| earlier.revision.saturating_add((earlier.blob != blob).into()));
+        Ok(Some(StartupProfile { image, blob, revision }))
     }
 
     async fn merge(

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use nydus_rafs::{NodeId, NodeKind, Tree, elf};
 
 pub use command::Command;
+pub(crate) use command::DEFAULT_PATH;
 use files::Files;
 use python::Python;
 pub(crate) use stored::from_blobs;

@@ -1,8 +1,8 @@
 //! The artifact with the signed layer indexes of an image. It refers to the image's manifest.
 //!
 //! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for each blob of
-//! recompressed chunks. A signature states a fact about one layer, which holds in any image. A last layer may list the files
-//! that the image reads at its start, with a signature of its own. Nothing else in the artifact is trusted.
+//! recompressed chunks. A signature states a fact about one layer, which holds in any image. Two last layers may have the files
+//! that the image is predicted to read at its start, and its startup profile, each with a signature of its own. Nothing else in the artifact is trusted.
 
 mod keys;
 
@@ -21,6 +21,9 @@ pub const CONFIG: &[u8] = b"{}";
 pub const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
 pub const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
 const STARTUP_TYPE: &str = "application/vnd.shoal.startup-files.v1";
+const PROFILE_TYPE: &str = "application/vnd.shoal.startup-profile.v1";
+/// The annotation of a referrer that replaces earlier ones, which stay listed. It counts the replacements.
+pub const REVISION: &str = "vnd.shoal.revision";
 /// The annotation of the artifact with [`PublicKey::id`].
 pub const KEY: &str = "vnd.shoal.index.key";
 const LAYER: &str = "vnd.shoal.index.layer";
@@ -54,6 +57,19 @@ impl Blob {
 
     fn descriptor(self, media_type: &str) -> Value {
         json!({"mediaType": media_type, "digest": format!("sha256:{}", self.digest), "size": self.size})
+    }
+
+    fn signed(self, media_type: &str, key: &SigningKey, message: &str) -> Value {
+        let mut descriptor = self.descriptor(media_type);
+        descriptor["annotations"] = json!({SIGNATURE: key.sign(message)});
+        descriptor
+    }
+
+    /// Returns an artifact's blob of this type, if one of `keys` has signed the `message` about it.
+    fn verified(artifact: &Manifest, kind: &str, keys: &[PublicKey], message: impl Fn(Self) -> String) -> Option<Self> {
+        let descriptor = artifact.layers.iter().find(|blob| blob.media_type == kind)?;
+        let (blob, signature) = (Self::of(descriptor)?, descriptor.annotation(SIGNATURE)?);
+        keys.iter().any(|key| key.has_signed(&message(blob), signature)).then_some(blob)
     }
 }
 
@@ -105,19 +121,40 @@ impl<'i> StartupFiles<'i> {
         format!("shoal startup files 1\nimage {image}\nlist sha256:{digest} {size}\n")
     }
 
-    fn descriptor(&self, key: &SigningKey) -> Value {
-        let mut list = self.list.descriptor(STARTUP_TYPE);
-        list["annotations"] = json!({SIGNATURE: key.sign(&self.message())});
-        list
-    }
-
     /// Returns those of an artifact, if one of `keys` has signed them for this image.
     pub fn verified(artifact: &Manifest, image: &'i str, keys: &[PublicKey]) -> Option<Self> {
-        let list = artifact.layers.iter().find(|blob| blob.media_type == STARTUP_TYPE)?;
-        let files = Self { image, list: Blob::of(list)? };
-        let signature = list.annotation(SIGNATURE)?;
-        keys.iter().any(|key| key.has_signed(&files.message(), signature)).then_some(files)
+        let list = Blob::verified(artifact, STARTUP_TYPE, keys, |list| Self { image, list }.message())?;
+        Some(Self { image, list })
     }
+}
+
+/// The chunks that a start of an image has read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StartupProfile<'i> {
+    /// The digest of the image's manifest.
+    pub image: &'i str,
+    /// In the format of [`nydus_rafs::profile`].
+    pub blob: Blob,
+    /// The artifact's [`REVISION`].
+    pub revision: u64,
+}
+
+impl<'i> StartupProfile<'i> {
+    fn message(image: &str, Blob { digest, size }: Blob) -> String {
+        format!("shoal startup profile 1\nimage {image}\nprofile sha256:{digest} {size}\n")
+    }
+
+    /// Returns that of an artifact, if one of `keys` has signed it for this image.
+    pub fn verified(artifact: &Manifest, image: &'i str, keys: &[PublicKey]) -> Option<Self> {
+        let blob = Blob::verified(artifact, PROFILE_TYPE, keys, |blob| Self::message(image, blob))?;
+        let revision = revision(artifact.layers.iter().find_map(|layer| layer.annotation(REVISION)));
+        (blob.size <= nydus_rafs::profile::MAX_SIZE).then_some(Self { image, blob, revision })
+    }
+}
+
+/// Parses the annotation [`REVISION`].
+pub fn revision(annotation: Option<&str>) -> u64 {
+    annotation.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the manifest of the artifact. It has no time, so a repetition gives the same bytes.
@@ -127,9 +164,27 @@ pub fn manifest(
     startup: Option<StartupFiles<'_>>,
     key: &SigningKey,
 ) -> Vec<u8> {
+    manifest_with_profile(subject, statements, startup, None, key)
+}
+
+/// Like [`manifest`], with a profile.
+pub fn manifest_with_profile(
+    subject: &Value,
+    statements: &[Statement],
+    startup: Option<StartupFiles<'_>>,
+    profile: Option<StartupProfile<'_>>,
+    key: &SigningKey,
+) -> Vec<u8> {
     let config = Blob { digest: Algorithm::Sha256.digest(CONFIG), size: CONFIG.len() as u64 };
     let mut layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
-    layers.extend(startup.map(|files| files.descriptor(key)));
+    layers.extend(startup.map(|files| files.list.signed(STARTUP_TYPE, key, &files.message())));
+    let mut annotations = json!({KEY: key.public().id()});
+    if let Some(StartupProfile { image, blob, revision }) = profile {
+        annotations[REVISION] = revision.to_string().into();
+        let mut layer = blob.signed(PROFILE_TYPE, key, &StartupProfile::message(image, blob));
+        layer["annotations"][REVISION] = annotations[REVISION].clone();
+        layers.push(layer);
+    }
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -137,7 +192,7 @@ pub fn manifest(
         "config": config.descriptor(ARTIFACT_TYPE),
         "layers": layers,
         "subject": subject,
-        "annotations": {KEY: key.public().id()},
+        "annotations": annotations,
     });
     manifest.to_string().into()
 }
@@ -159,10 +214,12 @@ pub struct Candidates {
 impl Candidates {
     pub fn among(referrers: &ImageIndex, keys: &[PublicKey]) -> Self {
         let mut found = Self::default();
-        for entry in referrers.manifests() {
+        let mut entries = Vec::from_iter(referrers.manifests());
+        entries.sort_by_key(|entry| revision(annotation(entry, REVISION)));
+        for entry in entries {
             let digest = entry.digest().to_string();
-            match entry.annotations().as_ref().and_then(|all| all.get(KEY)) {
-                Some(id) if keys.iter().any(|key| key.id() == *id) => found.digests.insert(0, digest),
+            match annotation(entry, KEY) {
+                Some(id) if keys.iter().any(|key| key.id() == id) => found.digests.insert(0, digest),
                 Some(id) => found.other_key = Some(format!("{id:.16}")),
                 // Not every registry lists annotations.
                 None => found.digests.push(digest),
@@ -171,6 +228,10 @@ impl Candidates {
         }
         found
     }
+}
+
+fn annotation<'e>(entry: &'e oci_spec::image::Descriptor, name: &str) -> Option<&'e str> {
+    entry.annotations().as_ref()?.get(name).map(String::as_str)
 }
 
 #[cfg(test)]
@@ -207,6 +268,29 @@ mod tests {
         assert_eq!(read(&honest, files.image, 2), None);
         assert_eq!(read(&honest, "sha256:cd", 1), None);
         assert_eq!(read(&honest.replace(&digest, &"9".repeat(64)), files.image, 1), None);
+    }
+
+    #[test]
+    fn profile_is_signed_for_one_image() {
+        let profile = StartupProfile { image: "sha256:ab", blob: STATEMENT.index, revision: 2 };
+        let honest = String::from_utf8(manifest_with_profile(&json!({}), &[], None, Some(profile), &key(1))).unwrap();
+        let read = |text: &str, image, signer| {
+            StartupProfile::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
+        };
+        assert_eq!(read(&honest, profile.image, 1), Some(profile));
+        assert_eq!([read(&honest, profile.image, 2), read(&honest, "sha256:cd", 1)], [None; 2]);
+        assert_eq!(read(&honest.replace(&"3".repeat(64), &"9".repeat(64)), profile.image, 1), None);
+    }
+
+    #[test]
+    fn latest_revision_is_the_first_candidate() {
+        let entry = |revision: &u8| {
+            let annotations = json!({KEY: key(1).public().id(), REVISION: revision.to_string()});
+            json!({"mediaType": "a/b", "digest": format!("sha256:{revision:064}"), "size": 1, "annotations": annotations})
+        };
+        let listed = json!({"schemaVersion": 2, "manifests": Vec::from_iter([3, 10, 0, 1, 2, 4].iter().map(entry))});
+        let found = Candidates::among(&serde_json::from_value(listed).unwrap(), &[key(1).public()]);
+        assert_eq!(found.digests, [10, 4, 3, 2].map(|revision| format!("sha256:{revision:064}")));
     }
 
     #[test]

@@ -18,16 +18,19 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// The files of a key, from openssl.
 #[derive(Debug)]
 pub struct Key {
-    private: PathBuf,
+    /// For `--key`.
+    pub private: PathBuf,
     /// For `image.index_keys`.
     pub public: PathBuf,
 }
 
 impl Key {
-    /// Makes one in `dir`.
+    /// Makes one in `dir`, unless that has one.
     pub fn generate(dir: &Path) -> Result<Self> {
         let key = Self { private: dir.join("index.key"), public: dir.join("index.pub") };
-        run(Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out"]).arg(&key.private))?;
+        if !key.private.exists() {
+            run(Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out"]).arg(&key.private))?;
+        }
         run(Command::new("openssl").args(["pkey", "-pubout", "-in"]).arg(&key.private).arg("-out").arg(&key.public))?;
         Ok(key)
     }

@@ -80,9 +80,9 @@ async fn conversion(node: &Machine) -> Result<()> {
     node.sh("systemctl stop image-fs; ! grep image-fs /proc/mounts")?;
 
     let app = App::start(node, 1).await?;
-    // nydusd saves the profile once the start has stopped reading.
     node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock profile | grep /bin/"))?;
     node.sh(&task("Speed up the first start")?)?;
+    node.sh(&format!("nydusify profile {APP}:1-nydus --from-node --tag 1-profiled"))?;
     let container = format!("CONTAINER=$(ctr -n k8s.io containers ls -q 'image=={APP}:1-nydus')");
     node.sh(&format!("{container}\n{}", script("Commit a container", 0)?))?;
     app.remove().await?;

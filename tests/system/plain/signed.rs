@@ -2,6 +2,7 @@
 
 mod forgeries;
 mod large;
+mod profile;
 mod publishing;
 mod startup;
 

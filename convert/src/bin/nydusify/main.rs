@@ -12,6 +12,7 @@ mod flags;
 mod index;
 mod mount;
 mod optimize;
+mod profile;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -59,6 +60,8 @@ enum Command {
     Convert(Box<convert::Convert>),
     /// Attach signed layer indexes to an image, so that it starts lazily without a change
     Index(Box<index::Index>),
+    /// Attach a startup profile to an image, so that every node knows what a start reads
+    Profile(Box<profile::Profile>),
     /// Check an image, and compare it with another
     Check(Box<check::Check>),
     /// Mount a RAFS image until interrupted
@@ -153,6 +156,7 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
         Command::Index(flags) => runtime.block_on(index::run(&flags, progress)),
+        Command::Profile(flags) => runtime.block_on(profile::run(&flags, progress)),
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),

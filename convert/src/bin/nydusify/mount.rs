@@ -37,11 +37,15 @@ pub(crate) struct Mount {
     backend: Backend,
 }
 
+/// Returns the program beside this one, or else its name, for a search on `PATH`.
+pub(crate) fn sibling(name: &str) -> PathBuf {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
+    beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
+}
+
 pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
     let store = flags.backend.bucket()?;
-    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("nydusd")));
-    let nydusd =
-        flags.nydusd.clone().or_else(|| beside.filter(|path| path.is_file())).unwrap_or_else(|| "nydusd".into());
+    let nydusd = flags.nydusd.clone().unwrap_or_else(|| sibling("nydusd"));
     let target = Endpoint::registry(&flags.target, flags.target_insecure);
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let own = tempfile::Builder::new()

@@ -20,7 +20,7 @@ pub struct Command {
 }
 
 /// The default if the image sets no `PATH`.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Command {
     /// Reads the command from an OCI or Docker image configuration; `None` if there is none.

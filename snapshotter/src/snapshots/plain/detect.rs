@@ -2,12 +2,14 @@
 //!
 //! The bootstrap describes the whole image, so only the topmost layer gets it. The lower ones are indexed if another image needs them.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_registry::Route;
 use nydus_registry::image::{Descriptor, Manifest};
 use nydus_registry::registry::Reference;
+use nydus_registry::signed_index::{REVISION, revision};
 
 use super::manifest::{Pulled, hex};
 use super::stack::Staged;
@@ -84,6 +86,7 @@ pub(super) async fn find(
             let kind = &it.artifact_type;
             kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
         });
+        referrers.sort_by_key(|it| Reverse(revision(it.annotation(REVISION))));
         anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
     };
     let (in_index, referring) = tokio::join!(in_index, referring);

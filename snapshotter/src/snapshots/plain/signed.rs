@@ -11,9 +11,9 @@ use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_control::socket::plain::Claim;
 use nydus_host::text;
-use nydus_rafs::Sha256;
+use nydus_rafs::{Sha256, profile};
 use nydus_registry::image::Manifest;
-use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, Statement, tag};
+use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, StartupProfile, Statement, tag};
 use nydus_registry::{Route, SourceError, Urgency};
 
 use super::cluster::claims_of;
@@ -37,6 +37,7 @@ const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores thos
 struct Signed {
     layers: Vec<Layer>,
     startup_files: Option<Blob>,
+    profile: Option<Blob>,
 }
 
 pub(super) async fn stage(
@@ -50,7 +51,7 @@ pub(super) async fn stage(
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
-    let Signed { layers, startup_files } = find(keys, &route, pulled).await?;
+    let Signed { layers, startup_files, profile } = find(keys, &route, pulled).await?;
     let staged = Staged::new(&images.tools.scratch, &layers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
@@ -66,14 +67,15 @@ pub(super) async fn stage(
     images.daemons.start_ahead();
     let fetch = async {
         let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
-        let all = futures::stream::iter(fetches).buffer_unordered(CONCURRENCY).try_collect();
+        let all = futures::stream::iter(fetches).buffer_unordered(CONCURRENCY).try_collect::<()>();
         let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
         tokio::time::timeout(limit, all)
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
     };
-    let fetch =
-        async { tokio::try_join!(fetch, fetch_startup_files(&route, startup_files, &staged)).map(|((), ())| ()) };
+    let list = fetch_hint(&route, startup_files, startup_files_in(staged.path()), "list of startup files");
+    let profile = fetch_hint(&route, profile, staged.image().join(profile::FILE_NAME), "startup profile");
+    let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
     match images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await {
         Ok(()) => staged.sync().await,
         Err(error) if error.downcast_ref().is_some_and(SourceError::is_missing) => Err(error.context(CHECKING_BLOBS)),
@@ -86,15 +88,14 @@ async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()
     fetched.with_context(|| format!("fetching the signed index of its layer sha256:{}", claim.layer))
 }
 
-/// The list is only a hint, so the image is lazy without it too.
-async fn fetch_startup_files(route: &Route, list: Option<Blob>, staged: &Staged) -> Result<()> {
-    let Some(Blob { digest, size }) = list else { return Ok(()) };
-    let path = startup_files_in(staged.path());
+/// The image is lazy without a hint too.
+async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str) -> Result<()> {
+    let Some(Blob { digest, size }) = hint else { return Ok(()) };
     let partial = path.with_extension("partial");
     match promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial))).await.flatten() {
         Ok(()) => tokio::fs::rename(partial, &path).await.with_context(|| format!("writing {}", path.display()))?,
         Err(error) => {
-            tracing::warn!(error = text::report(&*error), "an image starts without its list of startup files");
+            tracing::warn!(error = text::report(&*error), "an image starts without its {name}");
         }
     }
     Ok(())
@@ -187,7 +188,8 @@ async fn first_signed(
         let artifact = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
         let layers: Result<_, _> = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
         let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
-        outcome = layers.map(|layers| Signed { layers, startup_files });
+        let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
+        outcome = layers.map(|layers| Signed { layers, startup_files, profile });
         if outcome.is_ok() {
             break;
         }

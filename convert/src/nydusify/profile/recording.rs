@@ -1,0 +1,154 @@
+//! Records a start on this machine: a nydusd of its own serves the image, and lists what the container has read.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nydus_control::client::Client;
+use nydus_control::launch::{Launch, Service};
+use nydus_host::private;
+use nydus_registry::Credential;
+use nydus_registry::store::Bucket;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::container::Container;
+use crate::image::index::BOOTSTRAP;
+use crate::nydusify::location::Location;
+use crate::nydusify::mount::backend;
+use crate::prefetch::file_list::PrefetchFile;
+
+/// A start that neither exits nor announces itself is over after this time without a read.
+const IDLE: Duration = Duration::from_secs(30);
+/// nydusd records no longer.
+const MAX_DURATION: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// For nydusd's start, and for each of its answers.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How a start is recorded.
+#[derive(Debug)]
+pub struct Recording {
+    /// What to run.
+    pub container: Container,
+    /// The nydusd executable.
+    pub nydusd: PathBuf,
+    /// Skips certificate verification.
+    pub insecure: bool,
+    /// The credential for the registry.
+    pub credential: Credential,
+    /// Has the blobs in place of the registry.
+    pub store: Option<Bucket>,
+}
+
+/// Detaches a mount when it is dropped, so that the work directory can be removed.
+struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        match umount2(&self.0, MntFlags::MNT_DETACH) {
+            // Nothing was mounted yet.
+            Ok(()) | Err(nix::errno::Errno::EINVAL) => {}
+            Err(error) => tracing::warn!(path = %self.0.display(), %error, "cannot unmount"),
+        }
+    }
+}
+
+impl Mounted {
+    fn at(path: PathBuf) -> anyhow::Result<Self> {
+        std::fs::create_dir(&path).with_context(|| format!("creating {}", path.display()))?;
+        Ok(Self(path))
+    }
+}
+
+impl Recording {
+    /// Returns the files that a start reads. `directory` has the image's bootstrap, and `config` is the image's configuration.
+    pub(super) async fn run(
+        &self,
+        location: &Location,
+        directory: &Path,
+        config: &Value,
+    ) -> anyhow::Result<Vec<PrefetchFile>> {
+        ensure!(nix::unistd::geteuid().is_root(), "a container can be recorded only by root: run this with sudo");
+        // The length of a socket's path is limited, and overlayfs takes no upper directory on another overlayfs.
+        let own = tempfile::Builder::new().prefix("nydusify-").permissions(private::directory_permissions()).tempdir();
+        let own = own.context("creating a temporary directory")?;
+        let memory = Mounted::at(own.path().join("run"))?;
+        mount(Some("tmpfs"), &memory.0, Some("tmpfs"), MsFlags::empty(), Some("mode=700"))
+            .context("mounting a tmpfs; in a container, this command needs to be privileged")?;
+        let lower = Mounted::at(memory.0.join("lower"))?;
+        let socket = memory.0.join("api.sock");
+        let _nydusd = self.serve(location, directory, &lower.0, &socket).await?;
+        let root = overlay(&lower.0, &memory.0)?;
+
+        let api = Client::unix(socket).with_timeout(TIMEOUT);
+        let mut running = self.container.start(config, &root.0, &memory.0).await?;
+        tokio::select! {
+            ready = running.until_ready() => ready?,
+            idle = until_idle(&api), if self.container.until.is_none() => idle?,
+            () = tokio::time::sleep(MAX_DURATION) => {
+                bail!("the container has not become ready within {} minutes", MAX_DURATION.as_secs() / 60)
+            }
+        }
+        let list = api.get("/api/v1/profile").await.context("asking nydusd for the profile")?;
+        Ok(PrefetchFile::list(list.as_bytes())?)
+    }
+
+    /// Starts a nydusd, which ends when the child is dropped.
+    async fn serve(
+        &self,
+        location: &Location,
+        directory: &Path,
+        mountpoint: &Path,
+        socket: &Path,
+    ) -> anyhow::Result<tokio::process::Child> {
+        let backend = match (&self.store, location) {
+            (Some(bucket), _) => serde_json::to_value(bucket.backend())?,
+            (None, Location::Repository { client, name }) => {
+                json!({"type": "registry", "config": backend(client, name, self.insecure, &self.credential).await?})
+            }
+            (None, Location::Layout(_)) => bail!("only images in a registry can be recorded"),
+        };
+        let cache = json!({"type": "blobcache", "config": {"work_dir": directory.join("cache")}});
+        let settings = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct", "enable_xattr": true});
+        let (config, log) = (socket.with_file_name("nydusd.json"), socket.with_file_name("nydusd.log"));
+        private::write(&config, settings.to_string()).with_context(|| format!("writing {}", config.display()))?;
+        let mut launch = Launch::new(&self.nydusd, mountpoint);
+        launch.image(&directory.join(BOOTSTRAP), &config);
+        launch.command().env_remove("NYDUSD_NO_PROFILES").env_remove("NYDUSD_FAILOVER").kill_on_drop(true);
+        let service = Service { socket, log: &log, log_rotation: 0, start_timeout: TIMEOUT };
+        launch.detached(&service, async {}).await.with_context(|| format!("starting {}", self.nydusd.display()))
+    }
+}
+
+/// Mounts a writable view of `lower` in `directory`.
+fn overlay(lower: &Path, directory: &Path) -> anyhow::Result<Mounted> {
+    let [upper, work] = ["upper", "work"].map(|name| directory.join(name));
+    let create = || {
+        std::fs::create_dir(&work)?;
+        std::fs::create_dir(&upper)?;
+        std::fs::set_permissions(&upper, lower.metadata()?.permissions())
+    };
+    create().with_context(|| format!("writing to {}", directory.display()))?;
+    let root = Mounted::at(directory.join("root"))?;
+    let options = format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
+    mount(Some("overlay"), &root.0, Some("overlay"), MsFlags::empty(), Some(&*options))
+        .context("mounting overlayfs")?;
+    Ok(root)
+}
+
+async fn until_idle(api: &Client) -> anyhow::Result<()> {
+    let (mut read, mut since) = (Value::Null, Instant::now());
+    while since.elapsed() < IDLE {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let metrics = api.get("/api/v1/metrics").await.context("asking nydusd for its metrics")?;
+        let now = serde_json::from_str::<Value>(&metrics)?["data_read"].take();
+        let is_waiting = !api.get("/api/v1/metrics/inflight").await.context("asking nydusd for its reads")?.is_empty();
+        if now != read || is_waiting {
+            (read, since) = (now, Instant::now());
+        }
+    }
+    tracing::info!("the container has read nothing for {} s, so its start is over", IDLE.as_secs());
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Makes the startup profile of an image from a list of files, or from the profile of an earlier version.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use nydus_rafs::profile::{self, ChunkKey, File, Ranks, Run};
+use nydus_rafs::{Bootstrap, FormatError};
+
+use super::file_list::PrefetchFile;
+
+/// A word of a path with at least so many hex digits is a build's hash.
+const MIN_HASH: usize = 8;
+
+/// Returns the chunks of the listed files, and of those in listed directories, in the order of the list.
+pub(crate) fn of_list(image: &Bootstrap<Vec<u8>>, list: &[PrefetchFile]) -> Result<Run, FormatError> {
+    let mut entries = HashMap::<&Path, Vec<usize>>::new();
+    for (rank, entry) in list.iter().enumerate() {
+        entries.entry(&entry.path).or_default().push(rank);
+    }
+    let mut chunks = Vec::new();
+    profile::visit_files(image, |file| {
+        for &rank in file.path.ancestors().filter_map(|path| entries.get(path)).flatten() {
+            let needed = file.chunks.iter().filter(|(bytes, _)| list[rank].needs(bytes));
+            chunks.extend(needed.map(|(_, key)| (rank, *key)));
+        }
+    })?;
+    Ok(ordered(chunks))
+}
+
+/// Returns the chunks of `image` that correspond to the `ranks` of an `earlier` one.
+///
+/// A chunk that both have keeps its rank. For a file that was rebuilt, the successor has the same path, or else one that differs only in
+/// versions and hashes.
+pub(crate) fn inherit(
+    earlier: &Bootstrap<Vec<u8>>,
+    ranks: &Ranks,
+    image: &Bootstrap<Vec<u8>>,
+) -> Result<Run, FormatError> {
+    let mut read = HashMap::<Vec<u8>, Vec<File>>::new();
+    profile::visit_files(earlier, |file| {
+        if file.ranked(ranks).is_some() {
+            read.entry(without_versions(&file.path)).or_default().push(file);
+        }
+    })?;
+    let mut chunks = Vec::new();
+    let mut candidates = HashMap::<Vec<u8>, Vec<File>>::new();
+    profile::visit_files(image, |file| {
+        chunks.extend(file.chunks.iter().filter_map(|(_, key)| Some((*ranks.get(key)?, *key))));
+        let pattern = without_versions(&file.path);
+        if read.contains_key(&pattern) {
+            candidates.entry(pattern).or_default().push(file);
+        }
+    })?;
+    let kept: HashSet<ChunkKey> = chunks.iter().map(|(_, key)| *key).collect();
+    for (pattern, candidates) in &candidates {
+        let by_path: HashMap<&Path, &File> = candidates.iter().map(|file| (&*file.path, file)).collect();
+        // Among several, such as the shards of a dataset, a number is no version.
+        let only = candidates.first().filter(|_| candidates.len() == 1);
+        for old in &read[pattern] {
+            let Some(new) = by_path.get(&*old.path).copied().or(only) else { continue };
+            for (bytes, key) in old.chunks.iter().filter(|(_, key)| !kept.contains(key)) {
+                if let Some(rank) = ranks.get(key) {
+                    chunks.extend(counterparts(old, bytes, new).map(|key| (*rank, key)));
+                }
+            }
+        }
+    }
+    Ok(ordered(chunks))
+}
+
+/// Returns the chunks of a rebuilt file that take the same share of it as `bytes` did. Code moves when other code grows.
+fn counterparts(old: &File, bytes: &Range<u64>, new: &File) -> impl Iterator<Item = ChunkKey> {
+    let scaled = |at: u64| (u128::from(at) * u128::from(new.size)).div_ceil(u128::from(old.size.max(1))) as u64;
+    let (start, end) = (scaled(bytes.start), scaled(bytes.end));
+    let first = new.chunks.partition_point(|(held, _)| held.end <= start);
+    new.chunks[first..].iter().take_while(move |(held, _)| held.start < end).map(|(_, key)| *key)
+}
+
+/// Returns a path without its numbers and hashes, as in `python3.12/numpy.libs/libgfortran-040039e1.so.5.0.0`.
+fn without_versions(path: &Path) -> Vec<u8> {
+    let mut pattern = Vec::new();
+    for part in path.as_os_str().as_bytes().split_inclusive(|byte| !byte.is_ascii_alphanumeric()) {
+        let (word, separator) = part.split_at(part.iter().take_while(|byte| byte.is_ascii_alphanumeric()).count());
+        if word.len() < MIN_HASH || !word.iter().all(u8::is_ascii_hexdigit) {
+            pattern.extend(word.iter().filter(|byte| !byte.is_ascii_digit()));
+        }
+        pattern.extend(separator.iter().filter(|byte| **byte == b'/'));
+    }
+    pattern
+}
+
+/// Returns each chunk once, by its lowest rank.
+fn ordered(mut chunks: Vec<(usize, ChunkKey)>) -> Run {
+    chunks.sort_by_key(|(rank, _)| *rank);
+    let mut seen = HashSet::new();
+    chunks.into_iter().map(|(_, key)| key).filter(|key| seen.insert(*key)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_and_hashes_do_not_tell_paths_apart() {
+        let same = |one: &str, other: &str| without_versions(one.as_ref()) == without_versions(other.as_ref());
+        assert!(same("/python3.11/a.cpython-311.pyc", "/python3.12/a.cpython-312.pyc"));
+        assert!(same("/libs/libgomp-a34b3233.so.1", "/libs/libgomp-d22c30c5.so.1.0.0"));
+        assert!(same("/lib/guava-31.1-jre.jar", "/lib/guava-33.4.0-jre.jar"));
+        assert!(!same("/lib/liba.so.1", "/lib/libb.so.1") && !same("/a/b", "/ab"));
+    }
+
+    #[test]
+    fn rebuilt_file_is_read_at_the_same_shares() {
+        let file = |size: u8| File {
+            path: "/a".into(),
+            size: u64::from(size) * 10,
+            chunks: (0..size).map(|at| (u64::from(at) * 10..u64::from(at) * 10 + 10, [at; 8])).collect(),
+        };
+        let moved = |bytes, size| Vec::from_iter(counterparts(&file(10), &bytes, &file(size)).map(|key| key[0]));
+        assert_eq!(moved(40..50, 10), [4]);
+        assert_eq!(moved(40..50, 11), [4, 5]);
+        assert_eq!(moved(90..100, 20), [18, 19]);
+        assert_eq!(moved(0..10, 1), [0]);
+        assert_eq!(moved(0..10, 0), [0; 0]);
+    }
+}

@@ -1,0 +1,164 @@
+//! `nydusify profile`: a startup profile travels with a converted image, or with a signed index.
+
+use std::path::Path;
+use std::process::Command;
+
+use nydus_rafs::{Bootstrap, profile};
+use nydus_tests::process::{bin, nydusify};
+
+use super::*;
+
+const HOT: u64 = 3 * MIB;
+/// No prediction finds these names.
+const READS: &str = "cat /h*t /lib*/*.dat >/dev/null";
+
+/// Pushes `app:TAG`. Each version has other bytes in all three files, and the library has the version in its name.
+async fn push(site: &Site, version: u64, config: Value) -> Result<String> {
+    let library = Layer::of(&[file(format!("lib{version}.0/a.dat"), format!("version {version}"))])?;
+    let layers = [shell()?, noise("hot", version, HOT)?, library, noise("cold", 10 + version, 3 * HOT)?];
+    image::push(&client(site)?, "app", &version.to_string(), &layers, config).await?;
+    Ok(format!("{}/app:{version}", site.link.host))
+}
+
+fn reading() -> Value {
+    json!({"Cmd": ["/bin/sh", "-c", READS], "Env": ["PATH=/bin"]})
+}
+
+fn convert(site: &Site, image: &str, flags: &[&str]) -> Result<String> {
+    let target = format!("{image}-nydus");
+    run(nydusify("convert", image, &target, &site.scratch.dir("work")?)?.args(flags))?;
+    Ok(target)
+}
+
+/// Runs `nydusify profile`, and returns its log. Whatever happens, it leaves nothing behind.
+fn attach(site: &Site, image: &str, flags: &[&str]) -> Result<String> {
+    let work = site.scratch.dir("profile")?;
+    let mut command = Command::new(bin("nydusify")?);
+    let output = command.env("TMPDIR", &work).args(["profile", image, "--work-dir"]).arg(&work).args(flags).output()?;
+    let log = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(std::fs::read_dir(&work)?.count(), 0, "{log}");
+    ensure!(output.status.success(), log);
+    Ok(log)
+}
+
+fn refusal(site: &Site, image: &str, flags: &[&str]) -> String {
+    attach(site, image, flags).expect_err("it must be refused").to_string()
+}
+
+/// Pulls an image on a new node, and returns the files in its profile once that is prefetched.
+async fn prefetched(site: &Site, name: &str, image: &str, setup: &Setup) -> Result<Vec<String>> {
+    let node = lone(site, name, setup)?;
+    let before = site.link.traffic();
+    node.cri().await?.pull(image).await?;
+    output(&node, image, "true")?;
+    until(&node, || Ok((site.link.traffic() - before).bytes > HOT))?;
+    let found = run(Command::new("find").arg(&node.dir).args(["-xdev", "-name", profile::FILE_NAME]))?;
+    let path = Path::new(found.trim());
+    let ranks = profile::ranks(profile::decode(&std::fs::read(path)?).context("an invalid profile")?);
+    let mut files = Vec::new();
+    profile::visit_files(&Bootstrap::open(std::fs::read(path.with_file_name("image.boot"))?)?, |file| {
+        files.extend(file.ranked(&ranks).map(|(rank, _)| (rank, file.path.display().to_string())));
+    })?;
+    files.sort();
+    let is_data = |path: &String| !path.starts_with("/bin/") && !path.starts_with("/etc/");
+    Ok(files.into_iter().map(|(_, path)| path).filter(is_data).collect())
+}
+
+async fn manifest(site: &Site, tag: &str) -> Result<Value> {
+    Ok(serde_json::from_slice(&client(site)?.manifest("app", tag).await?.bytes)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
+    let Some(site) = Site::new("profile")? else { return Ok(()) };
+    let setup = trusting(&site, &[]);
+    let old = convert(&site, &push(&site, 1, reading()).await?, &[])?;
+    let new = convert(&site, &push(&site, 2, reading()).await?, &["--merge-platform"])?;
+    ensure!(refusal(&site, &new, &["--from-image", &old]).contains("it has none"));
+
+    let before = manifest(&site, "1-nydus").await?;
+    ensure!(attach(&site, &old, &[])?.contains("has a startup profile"));
+    let after = manifest(&site, "1-nydus").await?;
+    let [before, after] = [&before, &after].map(|it| it["layers"].as_array().and_then(|it| it.split_last()).unwrap());
+    ensure!(before.1 == after.1 && before.0["annotations"] == after.0["annotations"] && before.0 != after.0);
+    assert_eq!(prefetched(&site, "a", &old, &setup).await?, ["/hot", "/lib1.0/a.dat"]);
+    run(Command::new(bin("nydusify")?).args(["check", "--target", &old, "--work-dir"]).arg(site.scratch.dir("work")?))?;
+
+    let (index, traffic) = (manifest(&site, "2-nydus").await?, site.link.traffic());
+    attach(&site, &new, &["--from-image", &old, "--tag", "next"])?;
+    ensure!((site.link.traffic() - traffic).bytes < MIB / 4 && manifest(&site, "2-nydus").await? == index);
+    let next = manifest(&site, "next").await?;
+    ensure!(next["manifests"][0] == index["manifests"][0], "the original stays in the index: {next}");
+    let by_digest = format!("{}/app@{}", site.link.host, next["manifests"][1]["digest"].as_str().unwrap());
+    assert_eq!(prefetched(&site, "b", &by_digest, &setup).await?, ["/hot", "/lib2.0/a.dat"]);
+    attach(&site, &new.replace("2-nydus", "next"), &["--from-image", &old])?;
+    ensure!(manifest(&site, "next").await? == next, "a repetition changes nothing");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signed_index_brings_a_profile_and_passes_it_on() -> Result<()> {
+    let Some(site) = Site::new("profile-signed")? else { return Ok(()) };
+    let [other, key] = [key(&site, "other")?, key(&site, "key")?];
+    // Only the first key's artifact is looked for by its tag, and the referrers list all revisions.
+    let (setup, private) = (trusting(&site, &[&other, &key]), key.private.to_str().unwrap());
+    let [old, new] = [push(&site, 1, reading()).await?, push(&site, 2, reading()).await?];
+    let before = manifest(&site, "1").await?;
+    ensure!(refusal(&site, &old, &[]).contains("give --key"));
+
+    key.index(&old)?;
+    attach(&site, &old, &["--key", private, "--", "/bin/cat", "/lib1.0/a.dat"])?;
+    attach(&site, &old, &["--key", private])?;
+    ensure!(key.index(&old)?.contains("was indexed already") && manifest(&site, "1").await? == before);
+    assert_eq!(prefetched(&site, "a", &old, &setup).await?, ["/hot", "/lib1.0/a.dat"]);
+
+    attach(&site, &new, &["--key", private, "--from-image", &old])?;
+    assert_eq!(prefetched(&site, "b", &new, &setup).await?, ["/hot", "/lib2.0/a.dat"]);
+
+    delete_blob(&site, "app", blobs(&artifact(&client(&site)?, "app", "2").await?.1, "profile")[0])?;
+    let late = lone(&site, "late", &setup)?;
+    late.cri().await?.pull(&new).await?;
+    let log = late.snapshotter.log();
+    ensure!(log.contains(LAZY) && log.contains("without its startup profile"), log);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()> {
+    let Some(site) = Site::new("profile-node")? else { return Ok(()) };
+    let setup = trusting(&site, &[]);
+    let image = convert(&site, &push(&site, 1, reading()).await?, &[])?;
+    let node = lone(&site, "gpu", &setup)?;
+    node.cri().await?.pull(&image).await?;
+    let export = || run(Command::new(bin("nydusctl")?).args(["profile", &image, "--root"]).arg(node.dir.join("snap")));
+    ensure!(export().is_err_and(|error| error.to_string().contains("run a container of it")));
+    read(&node, &start(&node, &image)?.replace("/data", "/hot"))?;
+    let list = site.scratch.path().join("list.json");
+    std::fs::write(&list, export()?)?;
+    attach(&site, &image, &["--from-file", list.to_str().unwrap()])?;
+    assert_eq!(prefetched(&site, "next", &image, &setup).await?, ["/hot"]);
+
+    std::fs::write(&list, "/absent\n")?;
+    ensure!(refusal(&site, &image, &["--from-file", list.to_str().unwrap()]).contains("none of the files"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_runs_as_configured_and_attaches_no_failed_start() -> Result<()> {
+    let Some(site) = Site::new("profile-server")? else { return Ok(()) };
+    let config = json!({"User": "12:34", "WorkingDir": "/lib1.0", "Env": ["PATH=/bin", "A=image", "B=image"]});
+    let image = convert(&site, &push(&site, 1, config).await?, &[])?;
+    let before = manifest(&site, "1-nydus").await?;
+    ensure!(refusal(&site, &image, &[]).contains("it has no command"));
+    ensure!(refusal(&site, &image, &["--", "sh", "-c", "cat /hot >/dev/null; exit 3"]).contains("--from-node"));
+    ensure!(refusal(&site, &image, &["--until", "never", "--", "true"]).contains("without printing"));
+    ensure!(refusal(&site, &image, &["--runtime", "/absent", "--", "true"]).contains("--runtime"));
+    ensure!(manifest(&site, "1-nydus").await? == before);
+
+    let volume = format!("{}/Cargo.toml:/given:ro", env!("CARGO_MANIFEST_DIR"));
+    let server = "test -s /given && echo $(id -u) $(id -g) $PWD $A $B; printf LISTEN; echo ING; sleep 600";
+    let flags = ["--until", "LISTENING", "--env", "B=flag", "--volume", &volume, "--", "sh", "-c", server];
+    let log = attach(&site, &image, &flags)?;
+    ensure!(log.contains("12 34 /lib1.0 image flag\n") && manifest(&site, "1-nydus").await? != before, log);
+    Ok(())
+}
