@@ -5,7 +5,7 @@
 mod images;
 mod nodes;
 mod origin;
-mod paced;
+pub(crate) mod paced;
 mod round;
 mod row;
 mod table;

@@ -13,7 +13,7 @@ use nydus_test_support::authority::Authority;
 use nydus_tests::process::{Process, free_port};
 use nydus_tests::scratch::Scratch;
 
-use super::paced::{CONNECTION_HEADER, PacedServer};
+use super::paced::{CONNECTION_HEADER, PacedServer, Storage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -39,7 +39,8 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn start(profile: Profile, first_byte: Duration, blobs: PathBuf) -> Result<Self> {
-        let server = PacedServer::start(blobs, first_byte, f64::from(profile.megabytes_per_second.get()) * 1e6)?;
+        let server =
+            PacedServer::start(Storage::Blobs(blobs), first_byte, f64::from(profile.megabytes_per_second.get()) * 1e6)?;
         if profile.protocol == Protocol::Http1 {
             return Ok(Self { host: server.address.to_string(), ca: None, server, _nginx: None });
         }

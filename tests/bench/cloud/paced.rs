@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::sendfile::sendfile;
 use nix::sys::socket::{Backlog, listen};
+use serde_json::Value;
 
 /// The header in which a proxy names its client's connection.
 pub(super) const CONNECTION_HEADER: &str = "x-connection";
@@ -22,23 +23,31 @@ const SLICE: Duration = Duration::from_millis(5);
 const SLACK: Duration = Duration::from_millis(50);
 
 /// It stops accepting when dropped.
-pub(super) struct PacedServer {
-    pub(super) address: SocketAddr,
+pub(crate) struct PacedServer {
+    pub(crate) address: SocketAddr,
     shared: Arc<Shared>,
 }
 
 /// What a server has seen since its last reset.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Counts {
+pub(crate) struct Counts {
     pub(super) requests: u64,
     pub(super) peak_open: u64,
     /// Those that have carried a body.
     pub(super) connections: usize,
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
+}
+
+/// What a server has.
+pub(crate) enum Storage {
+    /// A directory of blobs, named by their IDs.
+    Blobs(PathBuf),
+    /// The files of a `docker-registry`, which include manifests.
+    Registry(PathBuf),
 }
 
 struct Shared {
-    blobs: PathBuf,
+    storage: Storage,
     first_byte: Duration,
     bytes_per_second: f64,
     state: Mutex<State>,
@@ -55,17 +64,17 @@ struct State {
 
 struct Request {
     is_head: bool,
-    blob: Option<String>,
+    path: String,
     range: Option<Range<u64>>,
     connection: usize,
 }
 
 impl PacedServer {
-    pub(super) fn start(blobs: PathBuf, first_byte: Duration, bytes_per_second: f64) -> Result<Self> {
+    pub(crate) fn start(storage: Storage, first_byte: Duration, bytes_per_second: f64) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listen(&listener, Backlog::MAXCONN)?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared { blobs, first_byte, bytes_per_second, state: Mutex::default() });
+        let shared = Arc::new(Shared { storage, first_byte, bytes_per_second, state: Mutex::default() });
         let weak = Arc::downgrade(&shared);
         thread::spawn(move || {
             for (connection, stream) in listener.incoming().flatten().enumerate() {
@@ -77,7 +86,7 @@ impl PacedServer {
         Ok(Self { address, shared })
     }
 
-    pub(super) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         let state = self.shared.state();
         Counts { connections: state.busy_until.len(), ..state.counts }
     }
@@ -90,10 +99,44 @@ impl PacedServer {
         prepared
     }
 
-    pub(super) fn reset(&self) {
+    /// Brings the layers of an image into the page cache, so that the origin does not compete for the disk.
+    pub(crate) fn load(&self, image: &str) -> Result<()> {
+        let (_, name) = image.split_once('/').context("an image without a host")?;
+        let storage = &self.shared.storage;
+        let found = storage.manifest(&format!("/v2/{}", name.replace(':', "/manifests/")));
+        let (_, manifest, _) = found.with_context(|| format!("the origin lacks {image}"))?;
+        for digest in manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["digest"].as_str()) {
+            std::io::copy(&mut storage.open(digest).context("a layer is missing")?, &mut std::io::sink())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn reset(&self) {
         let mut state = self.shared.state();
         state.counts = Counts::default();
         state.busy_until.clear();
+    }
+}
+
+impl Storage {
+    fn open(&self, digest: &str) -> Option<File> {
+        let id = digest.strip_prefix("sha256:").filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let path = match self {
+            Self::Blobs(dir) => dir.join(id),
+            Self::Registry(root) => root.join(format!("blobs/sha256/{id:.2}/{id}/data")),
+        };
+        File::open(path).ok()
+    }
+
+    /// Returns the digest, the fields and the bytes of the manifest that a request's path names.
+    fn manifest(&self, path: &str) -> Option<(String, Value, Vec<u8>)> {
+        let Self::Registry(root) = self else { return None };
+        let (repository, target) = path.strip_prefix("/v2/")?.split_once("/manifests/")?;
+        let link = root.join(format!("repositories/{repository}/_manifests/tags/{target}/current/link"));
+        let digest = std::fs::read_to_string(link).unwrap_or_else(|_| target.to_owned());
+        let mut bytes = Vec::new();
+        self.open(&digest)?.read_to_end(&mut bytes).ok()?;
+        Some((digest, serde_json::from_slice(&bytes).ok()?, bytes))
     }
 }
 
@@ -125,7 +168,12 @@ impl Shared {
         let mut head = |status: &str, length: u64| {
             stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n").as_bytes())
         };
-        let Some(file) = request.blob.as_ref().and_then(|id| File::open(self.blobs.join(id)).ok()) else {
+        if let Some((digest, manifest, bytes)) = self.storage.manifest(&request.path) {
+            let kind = manifest["mediaType"].as_str().unwrap_or("application/vnd.oci.image.manifest.v1+json");
+            head(&format!("200 OK\r\nContent-Type: {kind}\r\nDocker-Content-Digest: {digest}"), bytes.len() as u64)?;
+            return Ok(stream.write_all(if request.is_head { &[] } else { &bytes })?);
+        }
+        let Some(file) = request.path.split_once("/blobs/").and_then(|(_, digest)| self.storage.open(digest)) else {
             return Ok(head("404 Not Found", 0)?);
         };
         let size = file.metadata()?.len();
@@ -179,9 +227,8 @@ impl Request {
     fn read(reader: &mut impl BufRead, connection: usize) -> Result<Self> {
         let mut lines = reader.lines();
         let first = lines.next().context("the connection has ended")??;
-        let blob =
-            first.split_once("/blobs/sha256:").map(|(_, id)| id.chars().take_while(char::is_ascii_hexdigit).collect());
-        let mut request = Self { is_head: first.starts_with("HEAD "), blob, range: None, connection };
+        let path = first.split([' ', '?']).nth(1).context("a request without a path")?.to_owned();
+        let mut request = Self { is_head: first.starts_with("HEAD "), path, range: None, connection };
         for line in lines {
             match line?.to_ascii_lowercase().split_once(": ") {
                 Some(("range", value)) => request.range = parse_range(value),

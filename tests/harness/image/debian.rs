@@ -128,7 +128,7 @@ fn application() -> Result<Vec<u8>> {
 }
 
 /// Returns the Debian mirror that this machine's apt uses.
-fn mirror() -> Option<String> {
+pub fn mirror() -> Option<String> {
     let mut files = vec![PathBuf::from("/etc/apt/sources.list")];
     files.extend(fs::read_dir("/etc/apt/sources.list.d").into_iter().flatten().flatten().map(|entry| entry.path()));
     let words: Vec<String> = files

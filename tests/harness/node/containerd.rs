@@ -16,6 +16,11 @@ pub fn custom_binaries() -> Vec<PathBuf> {
     std::env::split_paths(&all).filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
+const TUNING: &str = "
+  max_concurrent_downloads = 16
+  concurrent_layer_fetch_buffer = 16777216
+  max_concurrent_unpacks = 4";
+
 /// The configuration of a containerd.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -35,6 +40,8 @@ pub struct Options {
     pub binary: Option<PathBuf>,
     /// The network namespace of containerd and `ctr`; `None` is that of this process.
     pub network: Option<PathBuf>,
+    /// Whether it downloads ranges and unpacks layers in parallel, with pigz if that is installed. This needs version 2.2.
+    pub is_tuned: bool,
 }
 
 impl Options {
@@ -49,6 +56,7 @@ impl Options {
             mirror: None,
             binary: None,
             network: None,
+            is_tuned: false,
         }
     }
 }
@@ -210,7 +218,9 @@ fn launch(
     }
     command.env("PATH", path);
     // The result for a corrupt layer must not depend on the installed gunzip.
-    command.env("CONTAINERD_DISABLE_PIGZ", "1");
+    if !std::fs::read_to_string(dir.join("config.toml"))?.contains(TUNING) {
+        command.env("CONTAINERD_DISABLE_PIGZ", "1");
+    }
     let mut process = Process::start("containerd", command, &dir.join("containerd.log"))?;
     let ctr = binary.with_file_name("ctr");
     process.wait_until(|| socket.exists() && run(Command::new(&ctr).arg("-a").arg(socket).arg("version")).is_ok())?;
@@ -221,6 +231,7 @@ fn toml(dir: &Path, socket: &Path, options: &Options) -> String {
     let (dir, socket) = (dir.display(), socket.display());
     let (cri, pause) = (options.cri_snapshotter, &options.pause);
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let tuning = if options.is_tuned { TUNING } else { "" };
     // Version 2 is read by containerd 1.6 to 2.x. `opt` is moved and NRI is off, so that nothing outside `dir` is touched.
     let mut text = format!(
         r#"version = 2
@@ -250,7 +261,7 @@ state = "{dir}/state"
   [plugins."io.containerd.grpc.v1.cri".cni]
     bin_dir = "/usr/lib/cni"
     conf_dir = "{dir}/cni.d"
-[plugins."io.containerd.transfer.v1.local"]
+[plugins."io.containerd.transfer.v1.local"]{tuning}
   config_path = "{dir}/certs.d"
   [[plugins."io.containerd.transfer.v1.local".unpack_config]]
     platform = "linux/{architecture}"
