@@ -92,10 +92,11 @@ impl Prefetcher {
         stages::run(Arc::new(image), self.forecast.clone(), scope)
     }
 
-    /// Starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is cancelled at the latest.
+    /// Allows [`neighbours`], and starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is cancelled at the latest.
     pub(crate) fn follow_files(&self, image: Image, runtime: &Handle) {
         let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
+            self.forecast.allow_guesses();
             let (stop, forecast) = (image.stop.clone(), self.forecast.clone());
             runtime.spawn(stop.run_until_cancelled_owned(related::run(Arc::new(image), forecast, opened)));
         }

@@ -183,6 +183,13 @@ impl FetchQueue {
         (self.state().link.product() / REQUESTS_PER_PRODUCT).max(SMALL_REQUEST)
     }
 
+    /// Returns the unneeded stored bytes that are worth fetching to save a request.
+    pub(crate) fn max_gap(&self) -> u64 {
+        // If the number of requests is the limit, the link has room for more bytes.
+        let lacks_requests = self.state().requests == MAX_REQUESTS;
+        (self.request_size() - if lacks_requests { 0 } else { SMALL_REQUEST }) / 4
+    }
+
     /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the response.
     pub(super) fn admit_bulk(self: &Arc<Self>, class: FetchPriority, bytes: u64, decoded: u64) -> Option<Permit> {
         let cost = u32::try_from((bytes + decoded).max(MIN_BULK_COST)).ok().filter(|_| !self.is_contended())?;
@@ -459,6 +466,15 @@ mod tests {
         tokio::time::advance(Duration::from_millis(125)).await;
         grants.into_iter().for_each(|permit| permit.arrived(SMALL_REQUEST));
         assert_eq!(admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gaps_are_worth_fetching_when_requests_run_out() {
+        let queue = Arc::<FetchQueue>::default();
+        let mut grants = admit_all(&queue, FetchPriority::Startup, 4096);
+        assert_eq!((grants.len(), queue.max_gap()), (MAX_REQUESTS, SMALL_REQUEST / 4));
+        grants.pop();
+        assert_eq!(queue.max_gap(), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -42,7 +42,7 @@ impl ChunkRequest {
         let (size, end) = (self.blob.queue.request_size(), self.chunks.end.max(next.chunks.end));
         let stored = cached.span_len([self.chunks.start, end - 1]);
         let gap = stored.saturating_sub(self.stored + next.stored);
-        let fits = stored == self.stored || (stored <= size && gap <= (size - SMALL_REQUEST) / 4 + ranges::GAP);
+        let fits = stored == self.stored || (stored <= size && gap <= self.blob.queue.max_gap());
         if fits {
             (self.chunks.end, self.stored) = (end, stored);
         }

@@ -123,6 +123,8 @@ impl Loader {
             self.with_digests(BlobTable::read(&self.info, &stored)).ok()
         };
         let beside_bootstrap = || {
+            // A symbolic link in the image's layer would lead to the node's files.
+            self.beside_bootstrap.symlink_metadata().ok().filter(std::fs::Metadata::is_file)?;
             let stated = self.info.table.as_ref()?.plain_size.saturating_add(PADDING);
             let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()

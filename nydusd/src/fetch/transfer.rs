@@ -229,6 +229,8 @@ impl Transfer<'_> {
         let _turn = tokio::select! {
             turn = DECODERS.acquire() => turn.ok(),
             () = signal.raised() => None,
+            // Its window paces a bulk transfer.
+            () = async {}, if self.permit.is_some_and(Permit::is_bulk) => None,
         };
         blocking(work).await.unwrap_or_default()
     }

@@ -19,6 +19,7 @@ pub(crate) struct Forecast {
     state: Mutex<State>,
     incomplete: CancellationToken,
     follows_files: AtomicBool,
+    may_guess: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +64,15 @@ impl Forecast {
     pub(crate) fn is_poor(&self) -> bool {
         let state = self.state();
         !state.requests.is_empty() && state.unexpected >= MAX_UNEXPECTED
+    }
+
+    /// Returns whether the configuration allows more than the ordinary read-ahead.
+    pub(super) fn may_guess(&self) -> bool {
+        self.may_guess.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn allow_guesses(&self) {
+        self.may_guess.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether related files are being fetched, so that read-ahead need not reach far beyond the end of a file.

@@ -58,7 +58,7 @@ impl Image {
 
     /// Returns the ranks of the chunks in those runs and in the image's own profile. Blocks.
     pub(super) fn profile(&self) -> Ranks {
-        let attached = self.profiles().map(|_| profile::read(&self.attached_profile)).unwrap_or_default();
+        let attached = self.profiles().map(|_| profile::read_attached(&self.attached_profile)).unwrap_or_default();
         nydus_rafs::profile::ranks(self.recorded_runs().into_iter().chain(attached))
     }
 

@@ -88,8 +88,18 @@ impl Profiles {
 }
 
 /// Returns the runs in a file; none if it is missing or invalid.
-pub(super) fn read(path: &Path) -> Vec<Run> {
+fn read(path: &Path) -> Vec<Run> {
     decode(&input::read(path, MAX_SIZE).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Returns the runs that an image has brought along. Its layer is untrusted, and a symbolic link would lead to the node's files.
+pub(super) fn read_attached(path: &Path) -> Vec<Run> {
+    let Ok(found) = path.symlink_metadata() else { return Vec::new() };
+    let runs = if found.is_file() { read(path) } else { Vec::new() };
+    if runs.is_empty() {
+        tracing::warn!(path = %path.display(), "the image's startup profile is invalid; `nydusify profile` replaces it");
+    }
+    runs
 }
 
 /// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a real start.
@@ -150,6 +160,15 @@ mod tests {
         let saved =
             [90..91, 0..1, 0..2, 0..3].into_iter().try_fold(Vec::new(), |runs, names| with_run(runs, run(names)));
         assert_eq!(saved, Some(vec![run(0..3), run(90..91)]));
+    }
+
+    #[test]
+    fn attached_profile_is_not_read_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
+        fs::write(&file, encode(&[run(0..2)])).unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert_eq!([read_attached(&file), read_attached(&link)], [vec![run(0..2)], Vec::new()]);
     }
 
     #[test]

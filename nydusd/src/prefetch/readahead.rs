@@ -25,8 +25,7 @@ const BEYOND_FILE: u64 = 128 << 10;
 pub(crate) struct ReadAhead {
     blob: Arc<Fetcher>,
     windows: Mutex<Windows>,
-    /// `None` if nothing is fetched after a miss.
-    neighbours: Option<Neighbours>,
+    neighbours: Neighbours,
     /// `None` if sequential readers get no window.
     large_files: Option<LargeFileReaders>,
 }
@@ -49,7 +48,7 @@ struct Plan {
 impl ReadAhead {
     pub(super) fn new(blob: Arc<Fetcher>, window_chunks: u32, amplify: u64) -> Self {
         let large_files = (window_chunks > 0).then(LargeFileReaders::default);
-        let neighbours = (amplify > 0).then(Neighbours::default);
+        let neighbours = Neighbours::default();
         Self { blob, neighbours, large_files, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
     }
 
@@ -98,12 +97,9 @@ impl ReadAhead {
             }
         }
         let waiting = (waits && !is_long).then(|| self.blob.queue.wait());
-        let unrequested = read.clone().find(|&at| waits && !is_expected && cached.is_missing(at));
-        let has_neighbours = self
-            .neighbours
-            .as_ref()
-            .zip(unrequested)
-            .is_some_and(|(neighbours, at)| neighbours.on_miss(&self.blob, cached, at));
+        let guesses = waits && !is_expected && forecast.may_guess() && !self.blob.fetches_whole();
+        let unrequested = read.clone().find(|&at| guesses && cached.is_missing(at));
+        let has_neighbours = unrequested.is_some_and(|at| self.neighbours.on_miss(&self.blob, cached, at));
         let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
         // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with its bytes.
         if let Some(plan) = deferred.take_if(|_| follows_files) {

@@ -33,8 +33,9 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
     let requests = plan(wanted, room);
     forecast.expect(request_numbers(&requests));
     let failures = &Failures::default();
+    let places = requests.iter().enumerate().map(|(number, request)| (place(request), number)).collect();
     let requests = requests.into_iter().enumerate().collect();
-    let queue = Queue { requests, position: 0, pieces: HashSet::new(), limiter: RateLimiter::new(rate) };
+    let queue = Queue { requests, places, position: 0, pieces: HashSet::new(), limiter: RateLimiter::new(rate) };
     let admitted = stream::unfold(queue, |mut queue| async move {
         if failures.are_too_many().await {
             return None;
@@ -56,6 +57,8 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
 /// The requests that are still to be sent.
 struct Queue {
     requests: BTreeMap<usize, ChunkRequest>,
+    /// Their numbers by their [`place`], also of those that were sent.
+    places: BTreeMap<(usize, usize), usize>,
     position: usize,
     /// The mirror's pieces that were requested, by the address of the blob's fetcher.
     pieces: HashSet<(usize, u64)>,
@@ -71,10 +74,7 @@ impl Queue {
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let mut request = self.requests.remove(&self.position)?;
-            while self.requests.get(&(self.position + 1)).is_some_and(|next| request.absorb(next)) {
-                self.position += 1;
-                self.requests.remove(&self.position);
-            }
+            self.extend(&mut request);
             let (blob, cached) = (&request.blob, request.blob.try_cached()?);
             let span = cached.span(request.chunks.clone().filter(|&at| cached.is_missing(at)));
             if span.is_empty() {
@@ -91,6 +91,24 @@ impl Queue {
             return Some((request, permit));
         }
     }
+
+    /// Adds the requests that follow in the blob, if the link has room for bytes that are needed only later.
+    fn extend(&mut self, request: &mut ChunkRequest) {
+        if request.blob.queue.max_gap() == 0 {
+            return;
+        }
+        for (_, number) in self.places.range(place(request)..).skip(1) {
+            if !self.requests.get(number).is_some_and(|next| request.absorb(next)) {
+                return;
+            }
+            self.requests.remove(number);
+        }
+    }
+}
+
+/// Returns the address of a request's fetcher, and its first chunk.
+fn place(request: &ChunkRequest) -> (usize, usize) {
+    (Arc::as_ptr(&request.blob).addr(), request.chunks.start)
 }
 
 /// Returns the number of the first request for each chunk.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::fetch::MIN_WORTH;
 use crate::prefetch::neighbours::Neighbours;
+use crate::prefetch::startup;
 
 const MIB: usize = 1 << 20;
 const WORTH: u64 = 8 << 20;
@@ -68,18 +69,35 @@ fn random_reads_take_nothing_until_two_are_close() {
 }
 
 #[test]
-fn backward_reader_finds_its_chunks_only_on_a_wide_link() {
+fn backward_reader_finds_its_chunks_only_on_a_wide_link_with_prefetch() {
     let sample = Sample::new(3, &[MIB / 16; 12]);
-    for is_wide in [false, true] {
+    for (is_wide, may_guess) in [(false, true), (true, false), (true, true)] {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default());
         let blob = fixture.open(&sample);
         if is_wide {
             blob.fetcher.queue.assume_product(WORTH);
         }
+        if may_guess {
+            fixture.store.prefetcher.forecast.allow_guesses();
+        }
         sample.check(&blob, sample.chunks[10].plain.clone());
-        let first = if is_wide { 0 } else { sample.chunks[10].plain.start };
+        let first = if is_wide && may_guess { 0 } else { sample.chunks[10].plain.start };
         wait::until("the read-ahead", || blob.is_ready(first..sample.len())).unwrap();
-        assert_eq!(blob.is_ready(sample.chunks[9].plain.clone()), is_wide);
+        assert_eq!(blob.is_ready(sample.chunks[9].plain.clone()), is_wide && may_guess);
     }
+}
+
+#[test]
+fn scattered_profile_does_not_cost_a_request_for_each_chunk() {
+    let sample = Sample::new(4, &[100, 100_000].repeat(100));
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let blob = fixture.open(&sample);
+    let wanted = Vec::from_iter((0..100).map(|step| (blob.fetcher.clone(), 2 * (step * 37 % 100))));
+    assert_eq!(startup::plan(&wanted, u64::MAX).len(), 100);
+    blob.fetcher.queue.assume_product(4 * WORTH);
+    fixture.runtime().block_on(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0));
+    assert!(wanted.iter().all(|(_, at)| blob.is_ready(sample.chunks[*at].plain.clone())));
+    assert!(fixture.requests() < 20, "{}", fixture.requests());
 }
