@@ -3,6 +3,7 @@
 //! A Nydus image gets the profile as one more file of its bootstrap layer, so that every copy has it. An unconverted image keeps its digest,
 //! and gets the profile in the artifact of its signed index.
 
+mod bundle;
 mod container;
 mod converted;
 mod recording;
@@ -146,8 +147,10 @@ async fn make_run(
         }
     };
     ensure!(!run.is_empty(), "it has none of the files in the profile, or no digests of their chunks");
-    if run.len() > MAX_CHUNKS {
-        tracing::warn!("the profile keeps only the first {MAX_CHUNKS} of {} chunks", run.len());
+    if run.len() >= MAX_CHUNKS {
+        tracing::warn!(
+            "a profile has at most {MAX_CHUNKS} chunks; nodes fetch what the start reads after them on demand"
+        );
         run.truncate(MAX_CHUNKS);
     }
     Ok(run)

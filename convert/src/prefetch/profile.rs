@@ -1,23 +1,33 @@
 //! Makes the startup profile of an image from a list of files, or from the profile of an earlier version.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nydus_rafs::profile::{self, ChunkKey, File, Ranks, Run};
-use nydus_rafs::{Bootstrap, FormatError};
+use nydus_rafs::{Bootstrap, FormatError, Kind};
 
 use super::file_list::PrefetchFile;
 
 /// A word of a path with at least so many hex digits is a build's hash.
 const MIN_HASH: usize = 8;
+/// Symbolic links in one path, as in Linux.
+const MAX_LINKS: usize = 40;
 
 /// Returns the chunks of the listed files, and of those in listed directories, in the order of the list.
 pub(crate) fn of_list(image: &Bootstrap<Vec<u8>>, list: &[PrefetchFile]) -> Result<Run, FormatError> {
-    let mut entries = HashMap::<&Path, Vec<usize>>::new();
+    let mut entries = HashMap::<PathBuf, Vec<usize>>::new();
+    let mut missing = Vec::new();
     for (rank, entry) in list.iter().enumerate() {
-        entries.entry(&entry.path).or_default().push(rank);
+        match resolve(image, &entry.path)? {
+            Some(path) => entries.entry(path).or_default().push(rank),
+            None => missing.push(&entry.path),
+        }
+    }
+    if let Some(first) = missing.first() {
+        tracing::warn!(?first, "the image lacks {} of the listed paths", missing.len());
     }
     let mut chunks = Vec::new();
     profile::visit_files(image, |file| {
@@ -27,6 +37,34 @@ pub(crate) fn of_list(image: &Bootstrap<Vec<u8>>, list: &[PrefetchFile]) -> Resu
         }
     })?;
     Ok(ordered(chunks))
+}
+
+/// Returns a path without symbolic links; `None` if the image lacks it.
+fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, FormatError> {
+    let (mut resolved, mut directories) = (PathBuf::from("/"), vec![image.root()]);
+    // The next is last.
+    let mut names = Vec::from_iter(path.iter().rev().map(OsStr::to_owned));
+    let mut links = 0;
+    while let Some(name) = names.pop() {
+        let above = directories[directories.len() - 1];
+        match name.as_bytes() {
+            b"." => {}
+            b"/" => (resolved, directories) = ("/".into(), vec![image.root()]),
+            b".." => directories.truncate(directories.len() - usize::from(resolved.pop())),
+            _ if image.attr(above)?.kind != Kind::Directory || links > MAX_LINKS => return Ok(None),
+            _ => {
+                let Some(found) = image.lookup(above, &name)? else { return Ok(None) };
+                if image.attr(found)?.kind == Kind::Symlink {
+                    names.extend(Path::new(&image.readlink(found)?).iter().rev().map(OsStr::to_owned));
+                    links += 1;
+                } else {
+                    resolved.push(name);
+                    directories.push(found);
+                }
+            }
+        }
+    }
+    Ok(Some(resolved))
 }
 
 /// Returns the chunks of `image` that correspond to the `ranks` of an `earlier` one.

@@ -147,7 +147,12 @@ async fn ask_node(image: &Reference) -> anyhow::Result<Vec<PrefetchFile>> {
     let mut command = tokio::process::Command::new(&program);
     let asked = command.arg("profile").arg(image.to_string()).stdin(Stdio::null()).output().await;
     let output = asked.with_context(|| format!("starting {}", program.display()))?;
-    ensure!(output.status.success(), "nydusctl profile: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let complaint = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "{}; if the snapshotter has another configuration, pipe `nydusctl profile` with its flags into --from-file -",
+        complaint.lines().last().unwrap_or_default().trim_start_matches("Error: ")
+    );
     Ok(PrefetchFile::list(&output.stdout)?)
 }
 

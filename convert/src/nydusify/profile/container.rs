@@ -1,4 +1,4 @@
-//! Runs the command of an image with an OCI runtime, with about the rights that Docker gives it.
+//! Runs the command of an image with an OCI runtime, with the capabilities that containerd gives it.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -15,16 +15,20 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
+use super::bundle::Bundle;
 use crate::prefetch::predict::DEFAULT_PATH;
 
-/// What entry points need to prepare directories and to change their user.
-const CAPABILITIES: [&str; 10] = [
+const CAPABILITIES: [&str; 14] = [
+    "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
     "CAP_FOWNER",
     "CAP_FSETID",
     "CAP_KILL",
+    "CAP_MKNOD",
     "CAP_NET_BIND_SERVICE",
+    "CAP_NET_RAW",
+    "CAP_SETFCAP",
     "CAP_SETGID",
     "CAP_SETPCAP",
     "CAP_SETUID",
@@ -80,18 +84,17 @@ impl Volume {
     }
 }
 
-/// A container, which is removed when this is dropped.
+/// A container. Its [`Bundle`] removes it.
 pub(super) struct Running<'c> {
     container: &'c Container,
-    bundle: PathBuf,
-    id: String,
     runtime: Child,
     output: pipe::Receiver,
 }
 
 impl Container {
-    /// Starts it on the files in `root`. The runtime keeps its own in `bundle`.
-    pub(super) async fn start(&self, config: &Value, root: &Path, bundle: &Path) -> anyhow::Result<Running<'_>> {
+    /// Starts it on the files in `root`.
+    pub(super) async fn start(&self, config: &Value, root: &Path, bundle: &Bundle) -> anyhow::Result<Running<'_>> {
+        let (id, bundle) = (&bundle.id, &bundle.path);
         let starting = || format!("starting {}; install it, or name another with --runtime", self.runtime.display());
         let made = Command::new(&self.runtime).arg("spec").current_dir(bundle).output().await.with_context(starting)?;
         ensure!(made.status.success(), "{} spec: {}", self.runtime.display(), String::from_utf8_lossy(&made.stderr));
@@ -107,21 +110,13 @@ impl Container {
         }
         private::write(&path, spec.to_string()).with_context(|| format!("writing {}", path.display()))?;
 
-        // IDs name cgroups, and so are machine-wide.
-        let id = format!("nydusify-{:016x}", getrandom::u64().map_err(io::Error::other)?);
         let (reader, writer) = io::pipe()?;
         let mut command = Command::new(&self.runtime);
-        command.arg("--root").arg(bundle.join("state")).arg("run").arg(&id).current_dir(bundle).process_group(0);
-        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).kill_on_drop(true);
+        command.arg("--root").arg(bundle.join("state")).arg("run").arg(id).current_dir(bundle).process_group(0);
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
         let output = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
-        tracing::info!(command = %spec["process"]["args"], "recording a start");
-        Ok(Running {
-            container: self,
-            bundle: bundle.to_owned(),
-            id,
-            runtime: command.spawn().with_context(starting)?,
-            output,
-        })
+        tracing::info!(command = %spec["process"]["args"], until = self.until, "recording a start");
+        Ok(Running { container: self, runtime: command.spawn().with_context(starting)?, output })
     }
 
     fn process(&self, config: &Value, root: &Path) -> anyhow::Result<Value> {
@@ -137,14 +132,12 @@ impl Container {
             env.retain(|earlier| earlier.split('=').next() != variable.split('=').next());
             env.push(variable);
         }
-        let (uid, gid) = user(config["User"].as_str().unwrap_or_default(), root)?;
         Ok(json!({
             "args": args,
             "env": env,
             "cwd": Path::new("/").join(config["WorkingDir"].as_str().unwrap_or_default()),
-            "user": {"uid": uid, "gid": gid},
+            "user": user(config["User"].as_str().unwrap_or_default(), root)?,
             "capabilities": {"bounding": CAPABILITIES, "effective": CAPABILITIES, "permitted": CAPABILITIES},
-            "noNewPrivileges": true,
         }))
     }
 
@@ -161,34 +154,37 @@ impl Container {
     }
 }
 
-/// Returns the IDs for an image's `USER` or `USER:GROUP`.
-fn user(named: &str, root: &Path) -> anyhow::Result<(u32, u32)> {
+/// Returns the IDs for an image's `USER` or `USER:GROUP`, as a runtime takes them.
+fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
     let (user, group) = named.split_once(':').unwrap_or((named, ""));
     let user = if user.is_empty() { "0" } else { user };
     let unknown = || format!("its user {named:?} is not in its /etc/passwd and /etc/group");
-    let number = |fields: &Option<Vec<String>>, at: usize| fields.as_ref()?.get(at)?.parse().ok();
-    // Runtimes read both files for any user, so they belong into the profile.
-    let (account, members) = (entry(root, "etc/passwd", user)?, entry(root, "etc/group", group)?);
-    let uid = user.parse().ok().or(number(&account, 2)).with_context(unknown)?;
+    let (accounts, groups) = (lines(root, "etc/passwd")?, lines(root, "etc/group")?);
+    let number = |fields: Option<&Vec<String>>, at: usize| fields?.get(at)?.parse::<u32>().ok();
+    let account = accounts.iter().find(|fields| fields[0] == user || fields.get(2).is_some_and(|id| id == user));
+    let uid = user.parse().ok().or(number(account, 2)).with_context(unknown)?;
     let gid = match group {
-        "" => number(&account, 3).unwrap_or(0),
-        group => group.parse().ok().or(number(&members, 2)).with_context(unknown)?,
+        "" => number(account, 3).unwrap_or(0),
+        _ => group.parse().ok().or(number(groups.iter().find(|fields| fields[0] == group), 2)).with_context(unknown)?,
     };
-    Ok((uid, gid))
+    let has_member = |fields: &&Vec<String>| {
+        fields.get(3).zip(account).is_some_and(|(members, account)| members.split(',').any(|name| name == account[0]))
+    };
+    let others = groups.iter().filter(has_member).filter_map(|fields| number(Some(fields), 2));
+    Ok(json!({"uid": uid, "gid": gid, "additionalGids": Vec::from_iter(others)}))
 }
 
-/// Returns the fields of the line with this name or ID. The image is untrusted, so its links must not lead out of `root`.
-fn entry(root: &Path, file: &str, wanted: &str) -> anyhow::Result<Option<Vec<String>>> {
+/// Returns the fields of each line of a file. The image is untrusted, so its links must not lead out of `root`.
+fn lines(root: &Path, file: &str) -> anyhow::Result<Vec<Vec<String>>> {
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     let found = match openat2(File::open(root)?, file, how) {
-        Err(nix::errno::Errno::ENOENT) => return Ok(None),
+        Err(nix::errno::Errno::ENOENT) => return Ok(Vec::new()),
         found => found.with_context(|| format!("opening its /{file}"))?,
     };
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
     let bytes = input::read(path.as_ref(), input::MAX_LIST).with_context(|| format!("reading its /{file}"))?;
     let text = String::from_utf8_lossy(&bytes);
-    let mut lines = text.lines().map(|line| Vec::from_iter(line.split(':').map(str::to_owned)));
-    Ok(lines.find(|fields| [0, 2].iter().any(|at| fields.get(*at).is_some_and(|field| field == wanted))))
+    Ok(text.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect())
 }
 
 impl Running<'_> {
@@ -220,20 +216,6 @@ impl Running<'_> {
         match awaited {
             Some(text) => bail!("the container has exited without printing {text:?}"),
             None => Ok(()),
-        }
-    }
-}
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        if self.runtime.try_wait().is_ok_and(|status| status.is_some()) {
-            return;
-        }
-        let mut command = std::process::Command::new(&self.container.runtime);
-        command.arg("--root").arg(self.bundle.join("state")).args(["delete", "--force", &self.id]);
-        match command.output() {
-            Ok(output) if output.status.success() => {}
-            failure => tracing::warn!(id = self.id, ?failure, "cannot remove the container"),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Reads and replaces the bootstrap layer of a Nydus image. The documents are edited as JSON, so that all their other fields stay.
 
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_host::private;
 use nydus_rafs::profile::FILE_NAME;
@@ -16,7 +17,11 @@ use crate::nydusify::fetch::{self, FetchedManifest};
 use crate::nydusify::location::Location;
 use crate::nydusify::push::Destination;
 use crate::nydusify::readback;
+use crate::nydusify::retry::MAX_ATTEMPTS;
 use crate::oci::Descriptor;
+
+/// Registries have no compare-and-swap. Another run that has read the image index before this one wrote it has overwritten it by then.
+const SETTLING: Duration = Duration::from_secs(3);
 
 /// The files of a bootstrap layer, with their names.
 pub(super) type Members = Vec<(String, Vec<u8>)>;
@@ -44,28 +49,45 @@ pub(super) async fn replace(
 ) -> anyhow::Result<String> {
     let destination = Destination::new(request.location.clone(), request.image.clone(), &request.location);
     let member = (format!("image/{FILE_NAME}"), profile);
-    let mut bytes = top.bytes.clone();
+    let old = Descriptor::of(&found.manifest.media_type, &found.bytes);
+    let mut bytes = found.bytes.clone();
     if !members.contains(&member) {
         members.retain(|(name, _)| *name != member.0);
         members.push(member);
         bytes = push_parts(&destination, found, config, members, &request.work_dir).await?;
-        let manifest = Descriptor::of(&found.manifest.media_type, &bytes);
-        destination.put(&manifest.digest, &manifest.media_type, &bytes).await?;
-        destination.refer(manifest.clone(), &bytes).await?;
-        if top.is_index() {
-            bytes = with_entry(&top.bytes, &found.descriptor.digest, &manifest)?;
+    }
+    let new = Descriptor::of(&old.media_type, &bytes);
+    if new != old {
+        destination.put(&new.digest, &new.media_type, &bytes).await?;
+        destination.refer(new.clone(), &bytes).await?;
+    }
+    let replaced = |current: &Document| match current.is_index() {
+        true => with_entry(&current.bytes, &old, &new),
+        false => Ok([&old.digest, &new.digest].contains(&&current.digest).then(|| bytes.clone())),
+    };
+    let nested =
+        || format!("its image index is nested: name the image by the digest {}, and a tag with --tag", old.digest);
+    let wanted = replaced(top)?.with_context(nested)?;
+    if Some(tag) != request.image.tag() {
+        destination.put(tag, &top.media_type, &wanted).await?;
+        return Ok(Descriptor::of("", &wanted).digest);
+    }
+    // A recording takes minutes, in which a pipeline may have pushed the next version, or the profile of another platform.
+    for _ in 0..MAX_ATTEMPTS {
+        let current = fetch::document(&request.location, tag).await?;
+        let moved = || format!("its tag has moved to {} meanwhile: run the command again", current.digest);
+        let wanted = replaced(&current)?.with_context(moved)?;
+        if wanted == current.bytes {
+            return Ok(current.digest);
         }
-    }
-    // A recording takes minutes, in which a pipeline may have pushed the next version.
-    if request.tag.is_none() {
-        let now = fetch::document(&request.location, tag).await?;
-        ensure!(now.digest == top.digest, "its tag has moved to {} meanwhile: run the command again", now.digest);
-    }
-    if request.tag.is_some() || bytes != top.bytes {
-        let tagged = destination.put(tag, &top.media_type, &bytes).await;
+        let tagged = destination.put(tag, &current.media_type, &wanted).await;
         tagged.context("moving its tag; if the registry's tags are immutable, name a new one with --tag")?;
+        if !current.is_index() {
+            return Ok(new.digest);
+        }
+        tokio::time::sleep(SETTLING).await;
     }
-    Ok(Descriptor::of(&top.media_type, &bytes).digest)
+    bail!("its tag keeps losing the profile: profile one platform after the other")
 }
 
 /// Pushes a bootstrap layer of `members` and the configuration for it, and returns the manifest.
@@ -102,13 +124,16 @@ async fn push_parts(
     Ok(manifest.to_string().into())
 }
 
-/// Returns an index in which `manifest` has replaced the entry `old`.
-fn with_entry(index: &[u8], old: &str, manifest: &Descriptor) -> anyhow::Result<Bytes> {
-    let mut index: Value = serde_json::from_slice(index)?;
-    let entries = index["manifests"].as_array_mut().into_iter().flatten();
-    let replaced = entries.filter(|entry| entry["digest"] == old).map(|entry| point_at(entry, manifest)).count();
-    ensure!(replaced > 0, "its image index is nested: name the image by the digest {old}, and a tag with --tag");
-    Ok(index.to_string().into())
+/// Returns an index that lists `new` in place of `old`; `None` if it lists neither.
+fn with_entry(bytes: &Bytes, old: &Descriptor, new: &Descriptor) -> anyhow::Result<Option<Bytes>> {
+    let mut index: Value = serde_json::from_slice(bytes)?;
+    let Some(entries) = index["manifests"].as_array_mut() else { return Ok(None) };
+    let lists = |wanted: &Descriptor| entries.iter().any(|entry| entry["digest"] == wanted.digest);
+    if old == new || !lists(old) {
+        return Ok(lists(new).then(|| bytes.clone()));
+    }
+    entries.iter_mut().filter(|entry| entry["digest"] == old.digest).for_each(|entry| point_at(entry, new));
+    Ok(Some(index.to_string().into()))
 }
 
 fn point_at(descriptor: &mut Value, content: &Descriptor) {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 use nydus_control::client::Client;
 use nydus_control::launch::{Launch, Service};
 use nydus_host::private;
@@ -13,6 +13,7 @@ use nydus_registry::store::Bucket;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::bundle::Bundle;
 use super::container::Container;
 use crate::image::index::BOOTSTRAP;
 use crate::nydusify::location::Location;
@@ -21,7 +22,8 @@ use crate::prefetch::file_list::PrefetchFile;
 
 /// A start that neither exits nor announces itself is over after this time without a read.
 const IDLE: Duration = Duration::from_secs(30);
-/// nydusd records no longer.
+/// nydusd ends a recording after these.
+const MAX_PAUSE: Duration = Duration::from_secs(180);
 const MAX_DURATION: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For nydusd's start, and for each of its answers.
@@ -42,26 +44,6 @@ pub struct Recording {
     pub store: Option<Bucket>,
 }
 
-/// Detaches a mount when it is dropped, so that the work directory can be removed.
-struct Mounted(PathBuf);
-
-impl Drop for Mounted {
-    fn drop(&mut self) {
-        match umount2(&self.0, MntFlags::MNT_DETACH) {
-            // Nothing was mounted yet.
-            Ok(()) | Err(nix::errno::Errno::EINVAL) => {}
-            Err(error) => tracing::warn!(path = %self.0.display(), %error, "cannot unmount"),
-        }
-    }
-}
-
-impl Mounted {
-    fn at(path: PathBuf) -> anyhow::Result<Self> {
-        std::fs::create_dir(&path).with_context(|| format!("creating {}", path.display()))?;
-        Ok(Self(path))
-    }
-}
-
 impl Recording {
     /// Returns the files that a start reads. `directory` has the image's bootstrap, and `config` is the image's configuration.
     pub(super) async fn run(
@@ -71,22 +53,31 @@ impl Recording {
         config: &Value,
     ) -> anyhow::Result<Vec<PrefetchFile>> {
         ensure!(nix::unistd::geteuid().is_root(), "a container can be recorded only by root: run this with sudo");
-        // The length of a socket's path is limited, and overlayfs takes no upper directory on another overlayfs.
-        let own = tempfile::Builder::new().prefix("nydusify-").permissions(private::directory_permissions()).tempdir();
-        let own = own.context("creating a temporary directory")?;
-        let memory = Mounted::at(own.path().join("run"))?;
-        mount(Some("tmpfs"), &memory.0, Some("tmpfs"), MsFlags::empty(), Some("mode=700"))
-            .context("mounting a tmpfs; in a container, this command needs to be privileged")?;
-        let lower = Mounted::at(memory.0.join("lower"))?;
-        let socket = memory.0.join("api.sock");
-        let _nydusd = self.serve(location, directory, &lower.0, &socket).await?;
-        let root = overlay(&lower.0, &memory.0)?;
+        let bundle = Bundle::create(&self.container.runtime)?;
+        let (lower, socket) = (bundle.directory("lower")?, bundle.path.join("api.sock"));
+        let nydusd = self.serve(location, directory, &lower, &socket).await?;
+        let files = self.record(&bundle, &lower, &Client::unix(socket).with_timeout(TIMEOUT), config).await;
+        // The container goes before its files.
+        drop((bundle, nydusd));
+        files
+    }
 
-        let api = Client::unix(socket).with_timeout(TIMEOUT);
-        let mut running = self.container.start(config, &root.0, &memory.0).await?;
+    async fn record(
+        &self,
+        bundle: &Bundle,
+        lower: &Path,
+        api: &Client,
+        config: &Value,
+    ) -> anyhow::Result<Vec<PrefetchFile>> {
+        let mut running = self.container.start(config, &overlay(lower, bundle)?, bundle).await?;
+        let awaited = self.container.until.as_ref();
+        let pause = if awaited.is_some() { MAX_PAUSE } else { IDLE };
         tokio::select! {
             ready = running.until_ready() => ready?,
-            idle = until_idle(&api), if self.container.until.is_none() => idle?,
+            idle = until_idle(api, pause) => match (idle?, awaited) {
+                ((), Some(text)) => bail!("the container has read nothing for {} s, and has not printed {text:?}", pause.as_secs()),
+                ((), None) => tracing::info!("the container has read nothing for {} s, so its start is over", pause.as_secs()),
+            },
             () = tokio::time::sleep(MAX_DURATION) => {
                 bail!("the container has not become ready within {} minutes", MAX_DURATION.as_secs() / 60)
             }
@@ -122,25 +113,19 @@ impl Recording {
     }
 }
 
-/// Mounts a writable view of `lower` in `directory`.
-fn overlay(lower: &Path, directory: &Path) -> anyhow::Result<Mounted> {
-    let [upper, work] = ["upper", "work"].map(|name| directory.join(name));
-    let create = || {
-        std::fs::create_dir(&work)?;
-        std::fs::create_dir(&upper)?;
-        std::fs::set_permissions(&upper, lower.metadata()?.permissions())
-    };
-    create().with_context(|| format!("writing to {}", directory.display()))?;
-    let root = Mounted::at(directory.join("root"))?;
+/// Mounts a writable view of `lower`.
+fn overlay(lower: &Path, bundle: &Bundle) -> anyhow::Result<PathBuf> {
+    let (upper, work, root) = (bundle.directory("upper")?, bundle.directory("work")?, bundle.directory("root")?);
+    let copied = lower.metadata().and_then(|lower| std::fs::set_permissions(&upper, lower.permissions()));
+    copied.context("copying the mode of the root directory")?;
     let options = format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
-    mount(Some("overlay"), &root.0, Some("overlay"), MsFlags::empty(), Some(&*options))
-        .context("mounting overlayfs")?;
+    mount(Some("overlay"), &root, Some("overlay"), MsFlags::empty(), Some(&*options)).context("mounting overlayfs")?;
     Ok(root)
 }
 
-async fn until_idle(api: &Client) -> anyhow::Result<()> {
+async fn until_idle(api: &Client, pause: Duration) -> anyhow::Result<()> {
     let (mut read, mut since) = (Value::Null, Instant::now());
-    while since.elapsed() < IDLE {
+    while since.elapsed() < pause {
         tokio::time::sleep(POLL_INTERVAL).await;
         let metrics = api.get("/api/v1/metrics").await.context("asking nydusd for its metrics")?;
         let now = serde_json::from_str::<Value>(&metrics)?["data_read"].take();
@@ -149,6 +134,5 @@ async fn until_idle(api: &Client) -> anyhow::Result<()> {
             (read, since) = (now, Instant::now());
         }
     }
-    tracing::info!("the container has read nothing for {} s, so its start is over", IDLE.as_secs());
     Ok(())
 }

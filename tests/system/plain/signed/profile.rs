@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nydus_rafs::{Bootstrap, profile};
+use nydus_tests::image::rawtar::symlink;
 use nydus_tests::process::{bin, nydusify};
 
 use super::*;
@@ -14,7 +15,12 @@ const READS: &str = "cat /h*t /lib*/*.dat >/dev/null";
 
 /// Pushes `app:TAG`. Each version has other bytes in all three files, and the library has the version in its name.
 async fn push(site: &Site, version: u64, config: Value) -> Result<String> {
-    let library = Layer::of(&[file(format!("lib{version}.0/a.dat"), format!("version {version}"))])?;
+    let library = Layer::of(&[
+        file(format!("lib{version}.0/a.dat"), format!("version {version}")),
+        symlink("linked", format!("../lib{version}.0")),
+        file("etc/passwd", "root:x:0:0::/:/bin/sh\napp:x:12:34::/:/bin/sh\n"),
+        file("etc/group", "video:x:44:other,app\naudio:x:45:apps\n"),
+    ])?;
     let layers = [shell()?, noise("hot", version, HOT)?, library, noise("cold", 10 + version, 3 * HOT)?];
     image::push(&client(site)?, "app", &version.to_string(), &layers, config).await?;
     Ok(format!("{}/app:{version}", site.link.host))
@@ -89,9 +95,10 @@ async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
     ensure!((site.link.traffic() - traffic).bytes < MIB / 4 && manifest(&site, "2-nydus").await? == index);
     let next = manifest(&site, "next").await?;
     ensure!(next["manifests"][0] == index["manifests"][0], "the original stays in the index: {next}");
-    let by_digest = format!("{}/app@{}", site.link.host, next["manifests"][1]["digest"].as_str().unwrap());
-    assert_eq!(prefetched(&site, "b", &by_digest, &setup).await?, ["/hot", "/lib2.0/a.dat"]);
-    attach(&site, &new.replace("2-nydus", "next"), &["--from-image", &old])?;
+    let (tagged, detecting) =
+        (new.replace("2-nydus", "next"), Setup { experimental: vec!["enable_index_detect"], ..setup });
+    assert_eq!(prefetched(&site, "b", &tagged, &detecting).await?, ["/hot", "/lib2.0/a.dat"]);
+    attach(&site, &tagged, &["--from-image", &old])?;
     ensure!(manifest(&site, "next").await? == next, "a repetition changes nothing");
     Ok(())
 }
@@ -138,6 +145,10 @@ async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()>
     attach(&site, &image, &["--from-file", list.to_str().unwrap()])?;
     assert_eq!(prefetched(&site, "next", &image, &setup).await?, ["/hot"]);
 
+    std::fs::write(&list, "/linked/a.dat\n/absent\n/hot\n")?;
+    let log = attach(&site, &image, &["--from-file", list.to_str().unwrap()])?;
+    ensure!(log.contains("lacks 1 of the listed paths") && log.contains("/absent"), log);
+    assert_eq!(prefetched(&site, "listed", &image, &setup).await?, ["/lib1.0/a.dat", "/hot"]);
     std::fs::write(&list, "/absent\n")?;
     ensure!(refusal(&site, &image, &["--from-file", list.to_str().unwrap()]).contains("none of the files"));
     Ok(())
@@ -146,7 +157,7 @@ async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_runs_as_configured_and_attaches_no_failed_start() -> Result<()> {
     let Some(site) = Site::new("profile-server")? else { return Ok(()) };
-    let config = json!({"User": "12:34", "WorkingDir": "/lib1.0", "Env": ["PATH=/bin", "A=image", "B=image"]});
+    let config = json!({"User": "app", "WorkingDir": "/lib1.0", "Env": ["PATH=/bin", "A=image", "B=image"]});
     let image = convert(&site, &push(&site, 1, config).await?, &[])?;
     let before = manifest(&site, "1-nydus").await?;
     ensure!(refusal(&site, &image, &[]).contains("it has no command"));
@@ -156,9 +167,60 @@ async fn recording_runs_as_configured_and_attaches_no_failed_start() -> Result<(
     ensure!(manifest(&site, "1-nydus").await? == before);
 
     let volume = format!("{}/Cargo.toml:/given:ro", env!("CARGO_MANIFEST_DIR"));
-    let server = "test -s /given && echo $(id -u) $(id -g) $PWD $A $B; printf LISTEN; echo ING; sleep 600";
+    let server = "test -s /given && echo $(id -u) $(id -G) $PWD $A $B; printf LISTEN; echo ING; sleep 600";
     let flags = ["--until", "LISTENING", "--env", "B=flag", "--volume", &volume, "--", "sh", "-c", server];
     let log = attach(&site, &image, &flags)?;
-    ensure!(log.contains("12 34 /lib1.0 image flag\n") && manifest(&site, "1-nydus").await? != before, log);
+    ensure!(log.contains("12 34 44 /lib1.0 image flag\n") && manifest(&site, "1-nydus").await? != before, log);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn killed_recording_leaves_no_container_and_no_mount() -> Result<()> {
+    let Some(site) = Site::new("profile-killed")? else { return Ok(()) };
+    let image = convert(&site, &push(&site, 1, reading()).await?, &[])?;
+    let [work, temporary, shared] = ["profile", "temporary", "shared"].map(|name| site.scratch.dir(name).unwrap());
+    let mut command = Command::new(bin("nydusify")?);
+    command.env("TMPDIR", &temporary).args(["profile", &image, "--work-dir"]).arg(work);
+    // The pipe has a writer for as long as the container lives.
+    let pipe = shared.join("pipe");
+    run(Command::new("mkfifo").arg(&pipe))?;
+    command.arg("--volume").arg(format!("{}:/shared", shared.display()));
+    let mut nydusify = command.args(["--until", "never", "--", "sh", "-c", "sleep 600 >/shared/pipe"]).spawn()?;
+    let mut reader = Command::new("cat").arg(&pipe).spawn()?;
+    let opened = || std::fs::read_link(format!("/proc/{}/fd/3", reader.id())).is_ok_and(|path| path == pipe);
+    wait::until("the container", opened)?;
+    nydusify.kill()?;
+    nydusify.wait()?;
+    wait::until("the end of the container", || reader.try_wait().unwrap().is_some())?;
+    wait::until("the end of its mounts", || std::fs::read_dir(&temporary).unwrap().next().is_none())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn platforms_that_are_profiled_at_once_keep_both_profiles() -> Result<()> {
+    let Some(site) = Site::new("profile-platforms")? else { return Ok(()) };
+    let client = client(&site)?;
+    let mut entries = Vec::new();
+    for (version, architecture) in [(1, "amd64"), (2, "arm64")] {
+        convert(&site, &push(&site, version, reading()).await?, &[])?;
+        let one = client.manifest("app", &format!("{version}-nydus")).await?;
+        let platform = json!({"os": "linux", "architecture": architecture});
+        entries.push(
+            json!({"mediaType": one.media_type, "digest": one.digest, "size": one.bytes.len(), "platform": platform}),
+        );
+    }
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+    client.put_manifest("app", "both", INDEX, index.to_string().into()).await?;
+    let list = site.scratch.path().join("list");
+    std::fs::write(&list, "/hot")?;
+    let start = |platform| {
+        let mut command = Command::new(bin("nydusify")?);
+        command.args(["profile", &format!("{}/app:both", site.link.host), "--platform", platform, "--from-file"]);
+        anyhow::Ok(command.arg(&list).arg("--work-dir").arg(site.scratch.dir(platform)?).spawn()?)
+    };
+    for mut running in [start("amd64")?, start("arm64")?] {
+        ensure!(running.wait()?.success());
+    }
+    let after = manifest(&site, "both").await?;
+    ensure!((0..2).all(|at| after["manifests"][at]["digest"] != index["manifests"][at]["digest"]), "{after}");
     Ok(())
 }
