@@ -149,12 +149,16 @@ impl Reader {
             (window.size(), window.share())
         });
         let room = blob.context.dir.max_ahead().min(blob.queue.max_backlog()) / (size / share);
-        // This much keeps the link busy through a round trip. A wide link need not be found out again by the window.
-        let usual = 2 * blob.worth();
-        let least = if blob.worth() > MIN_WORTH { usual } else { size.min(usual) };
-        let earned = AHEAD_FACTOR * cached.span_len([self.first, self.at]).max(usual);
+        let earned = AHEAD_FACTOR * cached.span_len([self.first, self.at]).max(MIN_REST / 2);
         // Readers that have stopped still have a share for a while.
-        let ahead = share.max(least).min(room).min(if yields { usual } else { earned });
+        let own = share.max(size.min(MIN_REST / 2));
+        // The window learns nothing while a start competes. A wide link then stays busy with two round trips' worth.
+        let usual = 2 * blob.worth();
+        let ahead = room.min(match yields {
+            true if blob.worth() > MIN_WORTH => usual,
+            true => own.min(usual),
+            false => own.min(earned),
+        });
         let request = match blob.context.max_request {
             DEFAULT_REQUEST => (size / REQUESTS).min(ahead / 2).clamp(DEFAULT_REQUEST, MAX_REQUEST),
             configured => configured,
