@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::join_all;
 use nydus_rafs::Digest;
 use nydus_scheduler::Peer;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::cache::documents::DocumentStore;
@@ -42,7 +43,7 @@ struct Offer {
     sum: [u8; 32],
 }
 
-fn copy_key(key: &Digest) -> Digest {
+pub(crate) fn copy_key(key: &Digest) -> Digest {
     Digest(blake3::derive_key("shoal documents: a peer's copy", &key.0))
 }
 
@@ -92,14 +93,33 @@ impl Documents {
         if before.is_some_and(|before| offer.repeats(before)) {
             return;
         }
-        let Ok(permit) = self.offers.clone().try_acquire_owned() else { return };
+        self.offer(&offer);
+    }
+
+    /// Stores and offers a public document, and waits up to `limit` for a home node to have it.
+    pub(crate) async fn spread(self: &Arc<Self>, key: Digest, document: &Document, limit: Duration) {
+        self.store(key, document).await;
+        if let Some(taken) = self.offer(&Offer { key: key.0, fetched: document.head.fetched, sum: document.sum() }) {
+            drop(tokio::time::timeout(limit, taken.notified()).await);
+        }
+    }
+
+    /// Returns what is notified when a home node has taken the offer, or none will.
+    fn offer(self: &Arc<Self>, offer: &Offer) -> Option<Arc<Notify>> {
+        let permit = self.offers.clone().try_acquire_owned().ok()?;
+        let key = Digest(offer.key);
+        let taken = Arc::new(Notify::new());
+        let waited_for = taken.clone();
         let own = self.clone();
-        let offer = Bytes::from(postcard::to_allocvec(&offer).expect("numbers can be encoded"));
+        let offer = Bytes::from(postcard::to_allocvec(offer).expect("numbers can be encoded"));
         self.tasks.spawn(async move {
             let homes = own.peers.homes(key).into_iter().take(COPIES);
-            join_all(homes.map(|home| own.peers.ask(home, OFFER, offer.clone(), OFFER_TIMEOUT))).await;
+            let ask = |home| own.peers.ask(home, OFFER, offer.clone(), OFFER_TIMEOUT);
+            join_all(homes.map(|home| ask(home).map(|answer| answer.inspect(|_| taken.notify_one())))).await;
+            taken.notify_one();
             drop(permit);
         });
+        Some(waited_for)
     }
 
     /// Returns the newest copy that this node or the key's home nodes have of a peer's public document.

@@ -42,6 +42,8 @@ const MAX_LAYER: u64 = 1 << 30;
 
 #[derive(Debug)]
 struct Proof {
+    /// The credential with which it reads.
+    authorization: Option<http::HeaderValue>,
     progress: Progress,
     asked: Mutex<Instant>,
     outcome: watch::Sender<Option<Result<Bytes, Error>>>,
@@ -115,8 +117,8 @@ impl Models {
                 listing.address
             )));
         }
-        // A manifest can name any blob, and the sums of a blob open it in nydusd's cache.
-        if let Address::Artifact { .. } = listing.address {
+        // A manifest or a tree can name any blob, and the sums of a blob open it in nydusd's cache.
+        if let Address::Artifact { .. } | Address::Hub { .. } = listing.address {
             Box::pin(self.reader.admit_all(listing, caller)).await?;
         }
         let image = match self.known_sums(listing).await {
@@ -209,6 +211,7 @@ impl Models {
             return proof.clone();
         }
         let proof = Arc::new(Proof {
+            authorization: caller.credential.authorization.clone(),
             progress: Progress::default(),
             asked: Instant::now().into(),
             outcome: watch::Sender::new(None),
@@ -238,11 +241,15 @@ impl Models {
                 Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
             }
             let is_kept = outcome.is_ok() && !own.documents.disk().has(&key_of(&id));
+            // A caller that starts over after a failure must not find this proof again.
+            if !is_kept {
+                lock(&own.running).remove(&id);
+            }
             task.outcome.send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
             if is_kept {
                 abandoned().await;
+                lock(&own.running).remove(&id);
             }
-            lock(&own.running).remove(&id);
         });
         proof
     }
@@ -253,13 +260,23 @@ impl Models {
         caller: &Caller,
         progress: &Progress,
     ) -> Result<Bytes, Error> {
-        let proof = self.start_proof(listing, caller, Urgency::Demand);
+        let mut proof = self.start_proof(listing, caller, Urgency::Demand);
         let mut outcome = proof.outcome.subscribe();
         loop {
             *lock(&proof.asked) = Instant::now();
             progress.set(proof.progress.get());
-            if let Some(outcome) = outcome.borrow_and_update().clone() {
-                return outcome;
+            let ended = outcome.borrow_and_update().clone();
+            match ended {
+                // The refusal or the rate limit of the caller that has begun the proof is no answer to this one.
+                Some(Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_) | Error::Busy(_)))
+                    if proof.authorization != caller.credential.authorization =>
+                {
+                    proof = self.start_proof(listing, caller, Urgency::Demand);
+                    outcome = proof.outcome.subscribe();
+                    continue;
+                }
+                Some(ended) => return ended,
+                None => {}
             }
             drop(tokio::time::timeout(PROGRESS_INTERVAL, outcome.changed()).await);
         }

@@ -232,7 +232,15 @@ impl Pins {
     /// Asks about the commit alone: news of its branch would lead clients away from the pinned files.
     async fn renew(&self, url: &str) -> Result<(), Error> {
         let caller = &mut Caller::node();
-        let renewed = async { self.lister.prepare_for_outage(&*self.lister.resolve(url, caller).await?, caller).await };
+        let renewed = async {
+            let listing = self.lister.resolve(url, caller).await?;
+            let documents = self.lister.prepare_for_outage(&listing, caller).await?;
+            // That renews the word that the repository has its files. One that it has lost must not cost the pin the others.
+            for file in listing.distinct() {
+                drop(self.reader.admit(file, caller).await);
+            }
+            Ok(documents)
+        };
         let documents = match renewed.await {
             // Only a caller's token opens it.
             Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_)) => Vec::new(),

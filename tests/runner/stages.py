@@ -30,10 +30,12 @@ SIMULATIONS = (
 CONTAINERDS = exported("PATH", "$K8S_TOOLS/kube/bin:$PATH") + exported("SHOAL_CONTAINERD", "$(tests/setup.sh containerds)")
 SEAWEEDFS = exported("PATH", "$PATH:$(tests/setup.sh s3)")
 # d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
+# That of 6626c7d takes a hub's tree for consent.
 RELEASES = (
     exported("SHOAL_RELEASED", "$(tests/release.sh d2a6b1c nydusd nydus-p2p)/nydusd")
     + exported("SHOAL_RELEASED_MIRROR", "$(tests/release.sh d2a6b1c nydus-p2p)/nydus-p2p")
     + exported("SHOAL_UNSCOPED_MIRROR", "$(tests/release.sh a148f01 nydus-p2p)/nydus-p2p")
+    + exported("SHOAL_LISTING_MIRROR", "$(tests/release.sh 6626c7d nydus-p2p)/nydus-p2p")
 )
 
 # The test programs that are built from `Part.SYSTEM_TESTS`.

@@ -18,7 +18,7 @@ use crate::origin::{Origin, split_hash};
 use crate::settings::Settings;
 use crate::sources::Snapshot;
 use crate::sources::catalog::{Catalog, is_usable};
-use crate::upstream::hub::gate;
+use crate::upstream::hub::consent;
 use crate::upstream::source::path;
 
 /// Listings that stay in memory.
@@ -212,7 +212,7 @@ impl Lister {
 
     /// Anyone may list a gated repository, and read its README.
     async fn admitted(&self, listing: Listing, caller: &Caller) -> Result<Listing, Error> {
-        if let Some(largest) = listing.distinct().max_by_key(|file| (gate::protects(&file.path), file.size)) {
+        if let Some(largest) = listing.distinct().max_by_key(|file| (consent::protects(&file.path), file.size)) {
             self.reader.admit(largest, caller).await?;
         }
         Ok(listing)
@@ -239,7 +239,10 @@ impl Lister {
     pub(crate) async fn prepare_for_outage(&self, listing: &Listing, caller: &Caller) -> Result<Vec<Digest>, Error> {
         let Some(snapshot) = &listing.snapshot else { return Ok(Vec::new()) };
         let credential = self.catalog.credential(&snapshot.source, &caller.credential, caller.listener)?;
-        Ok(Box::pin(snapshot.prepare_for_outage(self.catalog.named(&snapshot.source)?, &credential)).await?)
+        let source = self.catalog.named(&snapshot.source)?;
+        let mut keys = Box::pin(snapshot.prepare_for_outage(source, &credential)).await?;
+        keys.extend(snapshot.deliveries(source, &Vec::from_iter(listing.distinct().map(|file| file.object)))?);
+        Ok(keys)
     }
 
     async fn list_folder(

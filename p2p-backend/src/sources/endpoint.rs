@@ -43,6 +43,7 @@ use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
+use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
 use crate::upstream::source::question::successful;
 use crate::upstream::source::{Source, file_name, path};
@@ -142,6 +143,17 @@ impl Endpoint {
             let asked = request.header(RANGE).filter(|_| is_same);
             match self.open_range(&file, access, size, asked, request.headers.contains_key(BULK)).await {
                 Ok((Opened { range, reader, first, trickle }, is_partial)) => {
+                    // Not before the first bytes: if a node has read them from this repository, the hub need not be asked.
+                    if deliveries::in_doubt(&file.document).is_some() {
+                        let known = Some(file.document.clone());
+                        let (document, credential) =
+                            hub::describe(&self.source, &file.locator, &request.credential, known).await?;
+                        let document = successful(document)?;
+                        if (document.object(), document.head.size) != (file.document.object(), Some(size)) {
+                            file = File { document, credential, ..file };
+                            continue;
+                        }
+                    }
                     if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
                         reader.prefetch_rest();
                     }
@@ -372,7 +384,7 @@ impl Endpoint {
             return Err(Failure::Path);
         }
         let (document, credential) = match self.source.kind {
-            Kind::HuggingFace => hub::describe(&self.source, locator, credential).await?,
+            Kind::HuggingFace => hub::describe(&self.source, locator, credential, None).await?,
             Kind::PyPi => {
                 (index::describe_file(&self.source, locator, credential, revalidates).await?, credential.clone())
             }

@@ -1,6 +1,8 @@
 //! Finds the files of a Hugging Face hub: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and else git's id.
 
 pub(crate) mod branches;
+pub(crate) mod consent;
+pub(crate) mod deliveries;
 pub(crate) mod gate;
 pub(crate) mod limits;
 pub(crate) mod listed;
@@ -149,6 +151,9 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         document.head.size = Some(size.ok_or_else(|| source.client.invalid("states no size for the file"))?);
     }
     classify(&mut document, is_commit(place.revision));
+    if let Some(object) = document.object().filter(|_| commit_of(&document).is_some()) {
+        Box::pin(deliveries::note(source, place, object, true)).await;
+    }
     learn(source, place, credential, &document, asked).await;
     Ok(Resolved { permanent: permanent(place, &document).filter(|_| !document.head.is_refusal), document, url })
 }

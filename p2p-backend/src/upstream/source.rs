@@ -26,6 +26,7 @@ use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, AuthKeys, Object};
 use url::Url;
 
+use super::hub::consent::Word;
 use super::link::Link;
 use super::links::Links;
 use super::{files, hub, index};
@@ -223,6 +224,11 @@ impl Source {
         if document.head.is_public { self.rights.public } else { self.rights.grant }
     }
 
+    /// Whether that time has not passed.
+    pub(super) fn is_granted(&self, document: &Document) -> bool {
+        document.age().is_some_and(|age| age < self.grant(document))
+    }
+
     pub(crate) fn is_fresh(&self, document: &Document) -> bool {
         let lasts = if document.head.is_immutable && !document.head.is_refusal { Duration::MAX } else { FRESH };
         self.is_consent(document) && document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
@@ -233,7 +239,7 @@ impl Source {
         self.kind != Kind::HuggingFace || document.head.object.is_none() || document.header(hub::COMMIT).is_some()
     }
 
-    fn serves_outage(&self, document: &Document) -> bool {
+    pub(super) fn serves_outage(&self, document: &Document) -> bool {
         let lasts = if document.head.is_public { self.offline } else { self.rights.grant + self.rights.grace };
         self.is_consent(document) && !document.head.is_refusal && document.age().unwrap_or_default() < lasts
     }
@@ -344,6 +350,7 @@ impl Source {
         let flight = async move {
             let outcome = match ask(before.clone()).await {
                 Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
+                Ok(document) if own.kind == Kind::HuggingFace && Word::of(&document) == Word::Blocked => Ok(document),
                 Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
                 Err(failure) => Err(failure),
             };

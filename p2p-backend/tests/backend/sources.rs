@@ -4,6 +4,7 @@ mod access;
 mod branches;
 mod buckets;
 mod cluster;
+mod consent;
 mod files;
 mod hub;
 mod index;

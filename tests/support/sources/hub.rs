@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `gated` | files but `README.md` and `LICENSE` need [`TOKEN`]; the tree is listed to anyone, with masked hashes |
 //! | `private` | does not exist without [`TOKEN`] |
+//! | `lax` | with `gated`: `example.py` is open too |
 //! | `paged` | a page of the tree has two entries |
 //! | `endless` | each page of the tree has a thousand new entries, and a next page |
 
@@ -48,6 +49,10 @@ struct Store {
     by_xet_hash: HashMap<String, Content>,
     /// The words that count as a part of their names.
     habits: HashMap<String, String>,
+    /// A token that opens as much as [`TOKEN`].
+    second_token: Option<String>,
+    /// The repository and path of each LFS file of which only the pointer is left.
+    lost: BTreeSet<(String, String)>,
 }
 
 /// The hub.
@@ -102,6 +107,16 @@ impl Hub {
         self.store.write().unwrap().habits.insert(key_of(repository), word.to_owned());
     }
 
+    /// Gives another token the rights of [`TOKEN`], or withdraws them.
+    pub fn set_second_token(&self, token: Option<&str>) {
+        self.store.write().unwrap().second_token = token.map(str::to_owned);
+    }
+
+    /// Deletes the object of an LFS file without rewriting the history, so that trees go on listing it.
+    pub fn lose(&self, repository: &str, path: &str) {
+        self.store.write().unwrap().lost.insert((key_of(repository), path.to_owned()));
+    }
+
     /// Makes, resets or deletes a branch.
     pub fn set_branch(&self, repository: &str, branch: &str, commit: Option<&str>) {
         let mut store = self.store.write().unwrap();
@@ -151,7 +166,8 @@ fn error(status: u16, code: &str) -> Response {
 
 fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
     let path = request.path().replace("/refs/pr/1", "/main");
-    let is_authorized = request.header("authorization") == format!("Bearer {TOKEN}");
+    let token = request.header("authorization").strip_prefix("Bearer ");
+    let is_authorized = token.is_some_and(|token| token == TOKEN || store.second_token.as_deref() == Some(token));
     let (kind, org, name, verb, rest) = match path.split('/').skip(1).collect::<Vec<_>>()[..] {
         ["api", "whoami-v2"] if is_authorized => return Response::document(request, JSON, json!({"name": "owner"})),
         ["api", "whoami-v2"] => return Response::new(401),
@@ -176,7 +192,9 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
     let Some(commit) = commits.iter().rev().find(|commit| commit.id == id) else {
         return error(404, "RevisionNotFound");
     };
-    let is_closed = is("gated") && !is_authorized && !["README.md", "LICENSE"].contains(&path);
+    let is_open = ["README.md", "LICENSE"].contains(&path) || (is("lax") && path == "example.py");
+    let is_closed = is("gated") && !is_authorized && !is_open;
+    let is_lost = store.lost.contains(&(repository.clone(), path.to_owned()));
     if id != revision && (["revision", "refs"].contains(&verb) || (verb == "resolve" && !is_closed)) {
         store.stated.lock().unwrap().push(commit.id.clone());
     }
@@ -201,7 +219,7 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
             json(asked.filter_map(|(_, path)| Some(entry(&path, commit.files.get(&*path)?, false))).collect())
         }
         "xet-read-token" => json(json!({"casUrl": cdn, "accessToken": "xet", "exp": 4_000_000_000_u64})),
-        "resolve" | "resolve-cache" => match commit.files.get(path) {
+        "resolve" | "resolve-cache" => match commit.files.get(path).filter(|_| !is_lost) {
             None => error(404, "EntryNotFound"),
             Some(file @ File { lfs: Some(sha256), .. }) => {
                 let signature = Some(request.header("range")).filter(|range| !range.is_empty()).unwrap_or("any");

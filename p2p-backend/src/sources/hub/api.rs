@@ -24,7 +24,7 @@ use crate::sources::request::Request;
 use crate::upstream::hub::gate::HAS_GATE;
 use crate::upstream::hub::route::{Place, Route, is_commit};
 use crate::upstream::hub::tree::{self, Tree};
-use crate::upstream::hub::{COMMIT, ERROR_CODE, WHOLE, classify, commit_of, learn, name};
+use crate::upstream::hub::{COMMIT, ERROR_CODE, WHOLE, classify, commit_of, learn, name, refusals};
 use crate::upstream::source::Source;
 use crate::upstream::source::client::Outgoing;
 use crate::upstream::source::question::{Question, SourceError};
@@ -144,7 +144,7 @@ pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Respons
         Some(listing.map_or_else(|| no_entry(&whole, place.revision), |body| derived(&whole, body)))
     };
     let document =
-        lookup.ask(|credential| tree::about(lookup.source, place, query, credential), of_whole.boxed()).await?;
+        lookup.ask(place, |credential| tree::about(lookup.source, place, query, credential), of_whole.boxed()).await?;
     let mut answer = settled.respond(&document);
     link_next(&mut answer, lookup.request, &place.api("tree"), document.header(tree::NEXT));
     Ok(answer)
@@ -172,8 +172,12 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
         let own = source.clone();
         let theirs = credential.clone();
         let outgoing = outgoing.clone();
+        let path = place.api("paths-info");
         Question::new(name.clone(), credential, move |_| async move {
             let mut document = own.client.receive(outgoing, &theirs).await?.document;
+            if let Route::PathsInfo(place) = Route::of(&path) {
+                refusals::note(&own, place, &theirs, &document).await;
+            }
             if document.status().is_success() {
                 let mut entries = Tree::default();
                 entries.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
@@ -187,5 +191,5 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
         let whole = lookup.copies().tree(place).await?;
         Some(derived(&whole, tree::select(&whole, &paths)))
     };
-    Ok(settled.respond(&lookup.ask(question, of_whole.boxed()).await?))
+    Ok(settled.respond(&lookup.ask(place, question, of_whole.boxed()).await?))
 }

@@ -6,6 +6,7 @@ use futures::FutureExt as _;
 use http::header::WARNING;
 use nydus_control::socket::collections::MAX_FILES;
 use nydus_rafs::Digest;
+use nydus_scheduler::Object;
 use serde::{Deserialize, Serialize};
 
 use super::lookup::{Lookup, Subject};
@@ -18,13 +19,16 @@ use crate::sources::request::Request;
 use crate::upstream::hub::branches::{Branch, State};
 use crate::upstream::hub::route::{Place, Route};
 use crate::upstream::hub::{
-    ERROR_CODE, GATED, NO_REPOSITORY, NO_REVISION, WHOLE, commit_of, gate, name, object_of, tree,
+    ERROR_CODE, GATED, NO_REPOSITORY, NO_REVISION, WHOLE, commit_of, consent, deliveries, gate, name, object_of,
+    refusals, tree,
 };
 use crate::upstream::source::question::successful;
 use crate::upstream::source::{Source, file_name, path};
 
 /// Files that are asked about one by one for an outage, if none of them shows the right to all.
 const MAX_SINGLE: usize = 64;
+/// LFS files that a node without trust in its peers asks about in a preheat. The hub allows an address 3,000 in five minutes.
+const MAX_CONFIRMED: usize = 512;
 
 /// A revision of `[datasets/]ORG/NAME`, with the commit that it had when it was listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +85,7 @@ async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credentia
     let mut documents = vec![name(&root.api("revision"), None)];
     while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
         let question = |credential: &Credential| tree::about(source, root, &query, credential);
-        let page = successful(lookup.ask(question, async { None }.boxed()).await?)?;
+        let page = successful(lookup.ask(root, question, async { None }.boxed()).await?)?;
         let before = rows.len();
         rows.extend(tree::rows(&page).map(|row| row.map(str::to_owned)));
         documents.push(question(credential).name);
@@ -134,7 +138,7 @@ impl Snapshot {
         let anonymous = &Credential::default();
         let request = &Request::own(String::new(), credential);
         rows.retain(|[name, ..]| path::canonical(name).is_some());
-        rows.sort_by_cached_key(|[name, ..]| !gate::protects(name));
+        rows.sort_by_cached_key(|[name, ..]| !consent::protects(name));
         for [name, ..] in rows.iter().take(MAX_SINGLE) {
             if gate::grant(source, root, anonymous).await.or(gate::grant(source, root, credential).await).is_some() {
                 break;
@@ -143,15 +147,24 @@ impl Snapshot {
             // Only the hub's own answer gives a grant.
             let question = |credential: &Credential| source.about_file(&locator, credential).accepting(|_| false);
             documents.push(file_name(&locator));
-            let answer = Lookup { source, request }.ask(question, async { Some(Document::default()) }.boxed()).await?;
+            let answer =
+                Lookup { source, request }.ask(root, question, async { Some(Document::default()) }.boxed()).await?;
             // The hub fails now, or the caller wants only what is open.
             if answer.header(WARNING.as_str()).is_some() || answer.header(ERROR_CODE) == Some(GATED) {
                 break;
             }
         }
-        documents.push(gate::name(root));
+        // Were the refusal evicted, what it has ended would hold again.
+        documents.extend([gate::name(root), refusals::name(root)]);
         let keys = documents.iter().flat_map(|name| [source.key(name, anonymous), source.key(name, credential)]);
         Ok(keys.chain([Branch::of(source, branch).key]).collect())
+    }
+
+    /// Returns the keys of the documents that say that the repository has delivered these objects.
+    pub(crate) fn deliveries(&self, source: &Source, objects: &[Object]) -> Result<Vec<Digest>, Failure> {
+        let any = locator_in(&self.repository, &self.commit)?;
+        let root = root_of(&any)?;
+        Ok(objects.iter().filter_map(|object| deliveries::keys(source, root, *object)).flatten().collect())
     }
 
     /// Asks the hub about a peer's snapshot if this node would not serve it during an outage: it knows the revision as another
@@ -163,20 +176,32 @@ impl Snapshot {
         if takes_peers && known.is_none_or(|known| known == State::At(self.commit.clone())) {
             return Ok(());
         }
-        contents(source, branch, &Credential::default()).await?;
-        self.prepare_for_outage(source, &Credential::default()).await.map(drop)
+        let anonymous = &Credential::default();
+        let Contents { commit, rows, .. } = contents(source, branch, anonymous).await?;
+        self.prepare_for_outage(source, anonymous).await?;
+        let is_lfs = |hash| object_of(hash).is_some_and(deliveries::needs_delivery);
+        // This node takes no peer's word for what the repository has delivered.
+        for [name, ..] in rows.iter().filter(|[_, hash, _]| !takes_peers && is_lfs(hash)).take(MAX_CONFIRMED) {
+            describe(source, &Place { path: name, ..branch.root_at(&commit) }.locator(), anonymous, None).await?;
+        }
+        Ok(())
     }
 }
 
-/// Returns the document of a file, and the credential with which it is read.
+/// Returns the document of a file whose bytes the caller may get, and the credential with which it is read. `known` is from its lookup.
 pub(in crate::sources) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
+    known: Option<Document>,
 ) -> Result<(Document, Credential), Failure> {
     let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
     let lookup = Lookup { source, request: &Request::own(locator.to_owned(), credential) };
-    let document = lookup.about(Subject::File, place).await?;
+    let document = match known {
+        Some(document) => document,
+        None => lookup.about(Subject::File, place).await?,
+    };
+    let document = lookup.delivered(place, document).boxed().await?;
     let credential = lookup.reader_of(&document);
     Ok((document, credential))
 }

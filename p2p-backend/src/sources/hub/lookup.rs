@@ -11,9 +11,10 @@ use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::sources::request::Request;
 use crate::upstream::hub::branches::{Branch, State};
+use crate::upstream::hub::consent::{self, About, Opens};
 use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::{Place, is_commit};
-use crate::upstream::hub::{commit_of, listed, name, tree};
+use crate::upstream::hub::{ERROR_CODE, NO_ENTRY, commit_of, deliveries, gate, listed, name, tree};
 use crate::upstream::source::Source;
 use crate::upstream::source::question::{Outcome, Question};
 
@@ -48,10 +49,13 @@ impl<'l> Lookup<'l> {
     /// if the hub fails for both: an account has a rate limit of its own.
     pub(super) async fn ask(
         self,
+        place: Place<'_>,
         question: impl Fn(&Credential) -> Question,
         derived: BoxFuture<'_, Option<Document>>,
     ) -> Outcome {
         let Self { source, request } = self;
+        let refusals = Refusals::of(source, place, &request.credential).await;
+        let question = |credential| question(credential).accepting(move |copy| refusals.spare(About::Listing, copy));
         let own = question(&request.credential).revalidated(request.revalidates);
         if !self.has_account() {
             return source.document_or(own, derived).await;
@@ -77,6 +81,27 @@ impl<'l> Lookup<'l> {
             }
         };
         source.document_or(own, earlier).await
+    }
+
+    /// The same for a file, of which a refusal ends more, and which is not asked for anonymously just after one.
+    async fn ask_for_file(
+        self,
+        place: Place<'_>,
+        question: impl Fn(&Credential) -> Question,
+        derived: BoxFuture<'_, Option<Document>>,
+    ) -> Outcome {
+        let Self { source, request } = self;
+        let refusals = Refusals::of(source, place, &request.credential).await;
+        let question = |credential: &Credential| {
+            let path = place.path.to_owned();
+            question(credential)
+                .accepting(move |copy| refusals.spare(About::File(&path), copy) && !listed::is_guessed(copy))
+        };
+        if refusals.need_account(place.path) {
+            source.document_or(question(&request.credential).revalidated(request.revalidates), derived).await
+        } else {
+            self.ask(place, question, derived).await
+        }
     }
 
     fn question(self, subject: Subject<'_>, place: Place<'_>, credential: &Credential) -> Question {
@@ -112,28 +137,90 @@ impl<'l> Lookup<'l> {
         if is_refusal(&stored) {
             return None;
         }
-        match (source.reuse(&question, stored.as_ref()), subject) {
+        match (source.reuse(&question, stored.as_ref().filter(|it| !listed::is_guessed(it))), subject) {
             (None, Subject::File) => listed::describe(source, place, credential, stored.as_ref()).await,
             (fresh, _) => fresh,
         }
+    }
+
+    /// Returns the public one, or else the caller's, unless a refusal has ended it.
+    async fn held_for_caller(self, subject: Subject<'_>, place: Place<'_>) -> Option<Document> {
+        let credential = &self.request.credential;
+        let refusals = Refusals::of(self.source, place, credential).await;
+        let about = if let Subject::File = subject { About::File(place.path) } else { About::Listing };
+        let holds = |copy: &Document| refusals.spare(about, copy);
+        match self.held(subject, place, &Credential::default()).await.filter(holds) {
+            None if self.has_account() => self.held(subject, place, credential).await.filter(holds),
+            public => public,
+        }
+    }
+
+    /// Gets what lets one listed file prove the caller's right to all of its commit. None unless the hub was asked for the file.
+    async fn prepare_proof(self, place: Place<'_>) -> Option<()> {
+        let Self { source, request } = self;
+        let (credential, anonymous) = (&request.credential, &Credential::default());
+        let commit = self.fresh_commit(place).await.filter(|_| consent::protects(place.path))?;
+        let place = Place { revision: &commit, ..place };
+        listed::find(source, place, credential).await?;
+        if gate::verdict(source, place, credential).await.is_some() {
+            return None;
+        }
+        for asker in [anonymous, credential] {
+            if gate::revision(source, place, credential).await.is_none() {
+                source.current(about_revision(source, request, place.root_at(&commit), None, asker)).await;
+            }
+        }
+        let askers: &[&Credential] = match gate::has_gate(source, place, credential).await? {
+            false if gate::revision(source, place, credential).await?.head.is_public => &[anonymous],
+            false => &[credential],
+            // Only a file that the gate refuses to others shows that the caller has passed it.
+            true if self.has_account() => &[anonymous, credential],
+            true => return None,
+        };
+        let steps =
+            Vec::from_iter(askers.iter().map(|it| source.about_file(&place.locator(), it).accepting(|_| false)));
+        // The caller's requests for other files wait for this one.
+        let own = source.clone();
+        let passing = Question::new(format!("passing {}", gate::name(place)), askers.last()?, move |_| async move {
+            for step in steps {
+                own.current(step).await;
+            }
+            Ok(Document::default())
+        });
+        source.current(passing.accepting(|_| false)).await.map(drop)
+    }
+
+    /// Returns the document of a file whose bytes the caller may get, or the hub's refusal. `file` is from [`Self::about`].
+    pub(super) async fn delivered(self, place: Place<'_>, file: Document) -> Outcome {
+        let source = self.source;
+        let Some(object) = deliveries::in_doubt(&file) else { return Ok(file) };
+        let opens = deliveries::opens(source, place, object, &file).await;
+        if opens == Opens::Now {
+            return Ok(file);
+        }
+        let question = |credential: &Credential| {
+            source.about_file(&place.locator(), credential).accepting(|copy| deliveries::in_doubt(copy).is_none())
+        };
+        let earlier = async move { (opens == Opens::InOutage).then_some(file) };
+        let answer = self.ask_for_file(place, question, earlier.boxed()).await?;
+        if answer.header(ERROR_CODE) == Some(NO_ENTRY) {
+            deliveries::note(source, place, object, false).await;
+        }
+        Ok(answer)
     }
 
     /// Returns the document of a file or a revision, or the hub's refusal.
     pub(super) fn about(self, subject: Subject<'l>, place: Place<'l>) -> BoxFuture<'l, Outcome> {
         async move {
             let credential = &self.request.credential;
-            let refusals = match subject {
-                Subject::File => Refusals::of(self.source, place, credential).await,
-                Subject::Revision { .. } => Refusals::default(),
-            };
-            let holds = move |copy: &Document| refusals.spare(copy);
-            if let Some(public) = self.held(subject, place, &Credential::default()).await.filter(holds) {
-                return Ok(public);
+            if let Some(held) = self.held_for_caller(subject, place).await {
+                return Ok(held);
             }
-            if self.has_account()
-                && let Some(own) = self.held(subject, place, credential).await.filter(holds)
+            if let Subject::File = subject
+                && self.prepare_proof(place).boxed().await.is_some()
+                && let Some(held) = self.held_for_caller(subject, place).await
             {
-                return Ok(own);
+                return Ok(held);
             }
             let branch = Branch::of(self.source, place);
             let derived = async {
@@ -147,12 +234,10 @@ impl<'l> Lookup<'l> {
                     Subject::Revision { query } => self.copies().revision(place, &commit, query).await,
                 }
             };
-            let question = |credential: &Credential| self.question(subject, place, credential).accepting(holds);
-            let derived = derived.boxed();
-            let document = if refusals.need_account() {
-                self.source.document_or(question(credential).revalidated(self.request.revalidates), derived).await?
-            } else {
-                self.ask(question, derived).await?
+            let question = |credential: &Credential| self.question(subject, place, credential);
+            let document = match subject {
+                Subject::File => self.ask_for_file(place, question, derived.boxed()).await?,
+                Subject::Revision { .. } => self.ask(place, question, derived.boxed()).await?,
             };
             match (branch.known().await, commit_of(&document)) {
                 // A later request was answered first.

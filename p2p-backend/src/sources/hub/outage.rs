@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
+use crate::upstream::hub::consent::About;
 use crate::upstream::hub::listed::Entry;
 use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::Place;
@@ -18,13 +19,15 @@ pub(super) struct Copies<'c> {
 }
 
 impl Copies<'_> {
-    async fn get(self, name: &str) -> Option<Document> {
+    async fn get(self, place: Place<'_>, about: About<'_>, name: &str) -> Option<Document> {
+        let refusals = Refusals::of(self.source, place, self.credential).await;
+        let holds = |copy: &Document| refusals.spare(about, copy);
         if self.source.caller(self.credential).is_some()
-            && let Some(own) = self.source.copy(name, self.credential).await
+            && let Some(own) = self.source.copy(name, self.credential).await.filter(holds)
         {
             return Some(own);
         }
-        self.source.copy(name, &Credential::default()).await
+        self.source.copy(name, &Credential::default()).await.filter(holds)
     }
 
     /// The answer without a query has the fields that clients load a model by. An earlier release stores it only under its branch.
@@ -32,7 +35,7 @@ impl Copies<'_> {
         let mut candidates = vec![(commit, query), (commit, None), (asked.revision, query), ("main", query)];
         candidates.dedup();
         for (revision, query) in candidates {
-            let copy = self.get(&name(&asked.root_at(revision).api("revision"), query)).await;
+            let copy = self.get(asked, About::Listing, &name(&asked.root_at(revision).api("revision"), query)).await;
             if copy.as_ref().and_then(commit_of) == Some(commit) {
                 return copy;
             }
@@ -46,7 +49,7 @@ impl Copies<'_> {
         let mut pages = Vec::new();
         let mut next = Some(WHOLE.to_owned());
         while let Some(query) = next {
-            let page = self.get(&name(&route, Some(&query))).await;
+            let page = self.get(place, About::Listing, &name(&route, Some(&query))).await;
             let page = page.filter(|page| page.status().is_success() && pages.len() < tree::MAX_DOCUMENTS)?;
             next = page.header(tree::NEXT).map(str::to_owned);
             pages.push(page);
@@ -56,18 +59,15 @@ impl Copies<'_> {
 
     pub(super) async fn file(self, place: Place<'_>) -> Option<Document> {
         let name = file_name(&place.locator());
-        let refusals = Refusals::of(self.source, place, self.credential).await;
-        if let Some(file) = self.get(&name).await.filter(|file| refusals.spare(file)) {
+        if let Some(file) = self.get(place, About::File(place.path), &name).await {
             return Some(file);
         }
         let tree = self.tree(place).await?;
         let Some(row) = tree.iter().find_map(|page| page.row(place.path)) else {
             return Some(no_entry(&tree, place.revision));
         };
-        let grant = self
-            .get(&gate::name(place))
-            .await
-            .filter(|grant| refusals.spare(grant) && !tree.iter().any(tree::is_masked))?;
+        let grant =
+            self.get(place, About::File(""), &gate::name(place)).await.filter(|_| !tree.iter().any(tree::is_masked))?;
         let holder = if grant.head.is_public { &Credential::default() } else { self.credential };
         let is_refused = self.source.stored(&name, holder).await.is_some_and(|file| file.head.is_refusal);
         Entry::of(row.first()?, row.get(1)?).filter(|_| !is_refused).map(|entry| entry.describe(place, grant))

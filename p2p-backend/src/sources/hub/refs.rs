@@ -15,8 +15,8 @@ use crate::origin::Credential;
 use crate::sources::endpoint::respond;
 use crate::sources::failure::Failure;
 use crate::upstream::hub::branches::{Branch, State};
-use crate::upstream::hub::name;
 use crate::upstream::hub::route::{Place, Route, is_commit};
+use crate::upstream::hub::{name, refusals};
 use crate::upstream::source::client::Outgoing;
 use crate::upstream::source::question::{Question, SourceError};
 use crate::upstream::source::{Source, path};
@@ -46,6 +46,7 @@ fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Que
         let Route::Refs(main) = Route::of(&path) else { return Err(SourceError::Route) };
         let asked = Instant::now();
         let document = own.client.receive(Outgoing::new(Method::GET, url), &theirs).await?.document;
+        refusals::note(&own, main, &theirs, &document).await;
         if document.status().is_success() {
             let malformed = |error| own.client.invalid(format!("its answer is not the JSON of a hub: {error}"));
             let now = commits(&document.body).map_err(malformed)?;
@@ -103,7 +104,7 @@ pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Respon
             json!({ "branches": [branch], "tags": [], "converts": [], "pullRequests": [] }).to_string(),
         ))
     };
-    let mut document = lookup.ask(|credential| about(lookup, credential), only_main.boxed()).await?;
+    let mut document = lookup.ask(main, |credential| about(lookup, credential), only_main.boxed()).await?;
     if document.status().is_success()
         && let Some(body) = updated(lookup.source, main, &document).await
     {

@@ -15,10 +15,10 @@ use crate::sources::endpoint::{Endpoint, forwarded};
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
 use crate::sources::uncached::Reason;
-use crate::upstream::hub::COMMIT;
 use crate::upstream::hub::branches::Branch;
 use crate::upstream::hub::route::{Route, is_commit};
-use crate::upstream::source::client::Outgoing;
+use crate::upstream::hub::{COMMIT, refusals};
+use crate::upstream::source::client::{Outgoing, describe};
 
 /// Clients read a bucket only with Xet, and turn to it too if they have a tree from the hub itself in their cache.
 const PREFIXES: [&str; 4] = ["x-xet-", "x-linked-", "x-file-mode", COMMIT];
@@ -59,6 +59,9 @@ pub(super) async fn answer(
     let commit = stated.get(COMMIT).and_then(|commit| commit.to_str().ok()).filter(|commit| is_commit(commit));
     if let (Route::File(place), Some(_)) = (Route::of(&as_file), commit) {
         Branch::of(source, place).note(commit, &credential, asked).await;
+    }
+    if let Route::File(place) | Route::Commits(place) = Route::of(&as_file) {
+        refusals::note(source, place, &credential, &describe(&response)).await;
     }
     if as_file.contains("/resolve") && response.status().is_success() {
         Reason::Route.report(endpoint, request);

@@ -1,9 +1,9 @@
-//! Takes the hash and size of a file from the tree of its commit, which saves a request. A tree gives no rights: see [`gate`].
+//! Takes the hash and size of a file from the tree of its commit, which saves a request. A tree gives no rights: see [`gate`]
+//! and [`deliveries`](super::deliveries).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use http::header::{CONTENT_TYPE, ETAG};
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
@@ -12,6 +12,10 @@ use super::{COMMIT, WHOLE, gate, name, object_of, tree};
 use crate::cache::document::{Document, Head, LOCATOR};
 use crate::origin::Credential;
 use crate::upstream::source::{Source, file_name};
+
+/// The first headers of a file's document that is made from a tree. No answer of the hub is stored with them in this order, which also
+/// tells the documents of an earlier release apart.
+const HEADERS: [&str; 4] = [COMMIT, "etag", "content-type", LOCATOR];
 
 /// The recently used pages of trees, by their keys. A download looks up each file.
 pub(super) type Pages = Mutex<VecDeque<(Digest, Arc<Page>)>>;
@@ -38,15 +42,22 @@ impl Entry {
 
     /// Returns the document of the file. It is as old and as public as the caller's grant.
     pub(crate) fn describe(&self, place: Place<'_>, grant: Document) -> Document {
-        let headers = vec![
-            (COMMIT.to_owned(), place.revision.to_owned()),
-            (ETAG.to_string(), format!("\"{}\"", self.hash)),
-            (CONTENT_TYPE.to_string(), "application/octet-stream".to_owned()),
-            (LOCATOR.to_owned(), place.locator()),
-        ];
+        let etag = format!("\"{}\"", self.hash);
+        let values = [place.revision.to_owned(), etag, "application/octet-stream".to_owned(), place.locator()];
+        let mut headers = Vec::from_iter(HEADERS.map(str::to_owned).into_iter().zip(values));
+        headers.extend(grant.header(gate::PROVED).map(|value| (gate::PROVED.to_owned(), value.to_owned())));
         let object = object_of(&self.hash).map(|object| object.0.0);
         Document { head: Head { headers, object, size: Some(self.size), ..grant.head }, ..Document::default() }
     }
+}
+
+pub(super) fn is_from_tree(file: &Document) -> bool {
+    file.head.headers.iter().map(|(name, _)| name).take(HEADERS.len()).eq(HEADERS)
+}
+
+/// Whether an earlier release has made a file's document from a tree, perhaps after a file that the gate leaves open.
+pub(crate) fn is_guessed(file: &Document) -> bool {
+    is_from_tree(file) && file.header(gate::PROVED).is_none()
 }
 
 /// Returns a page that the hub has sent this node. A masked one has no entries, and the next answer may have some.
@@ -72,7 +83,7 @@ async fn page(source: &Source, key: Digest) -> Option<Arc<Page>> {
 }
 
 /// Looks a file up in the caller's tree, or else in the public one.
-pub(super) async fn find(source: &Source, place: Place<'_>, credential: &Credential) -> Option<Entry> {
+pub(crate) async fn find(source: &Source, place: Place<'_>, credential: &Credential) -> Option<Entry> {
     let route = is_commit(place.revision).then(|| place.root_at(place.revision).api("tree"))?;
     let mut query = WHOLE.to_owned();
     for _ in 0..tree::MAX_DOCUMENTS {

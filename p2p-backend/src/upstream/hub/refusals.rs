@@ -2,23 +2,23 @@
 //!
 //! Each caller and repository has one document: the last refusal, or the grant that has followed it.
 
-use super::gate::is_card;
+use super::ERROR_CODE;
+use super::consent::{About, Stored, Word};
 use super::route::Place;
-use super::{ERROR_CODE, GATED, NO_REPOSITORY};
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::origin::Credential;
 use crate::upstream::source::{FRESH, Source};
 
-fn name(place: Place<'_>) -> String {
+pub(crate) fn name(place: Place<'_>) -> String {
     format!("refusal {}/{}", place.kind, place.repo.to_ascii_lowercase())
 }
 
-/// Records a refusal if it is about the repository. A firewall's 403 is not, and must not take a pinned model away.
-pub(super) async fn note(source: &Source, place: Place<'_>, credential: &Credential, status: u16, code: Option<&str>) {
-    if status == 401 || matches!(code, Some(GATED | NO_REPOSITORY)) {
-        let mut refusal =
-            Document { head: Head { status, is_refusal: true, ..Head::default() }, ..Document::default() };
-        refusal.set_header(ERROR_CODE, code.map(str::to_owned));
+/// Records an answer on any route of a repository if it refuses the caller there.
+pub(crate) async fn note(source: &Source, place: Place<'_>, credential: &Credential, answer: &Document) {
+    if Word::of(answer).refuses_repository() {
+        let head = Head { status: answer.head.status, is_refusal: true, ..Head::default() };
+        let mut refusal = Document { head, ..Document::default() };
+        refusal.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         source.keep_lasting(&name(place), credential, refusal).await;
     }
 }
@@ -29,33 +29,40 @@ pub(super) async fn lift(source: &Source, place: Place<'_>, credential: &Credent
     }
 }
 
-/// When the hub has last refused anonymous callers and one account, as far as that concerns one file.
-#[derive(Debug, Clone, Copy, Default)]
+/// How and when the hub has last refused anonymous callers and one account in a repository.
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Refusals {
-    anonymous: Option<u64>,
-    account: Option<u64>,
+    anonymous: Option<(Word, u64)>,
+    account: Option<(Word, u64)>,
 }
 
 impl Refusals {
     pub(crate) async fn of(source: &Source, place: Place<'_>, credential: &Credential) -> Self {
-        let time = |last: Option<Document>| {
-            let refusal = last.filter(|last| last.head.is_refusal)?;
-            let stays_open = refusal.header(ERROR_CODE) == Some(GATED) && is_card(place.path);
-            (!stays_open).then_some(refusal.head.fetched)
-        };
-        let anonymous = time(source.stored(&name(place), &Credential::default()).await);
-        let account = time(source.stored(&name(place), credential).await);
+        let read =
+            |last: Option<Document>| last.filter(|it| it.head.is_refusal).map(|it| (Word::of(&it), it.head.fetched));
+        let anonymous = read(source.stored(&name(place), &Credential::default()).await);
+        let account = read(source.stored(&name(place), credential).await);
         Self { anonymous, account }
     }
 
-    /// Whether an anonymous request would only be refused again.
-    pub(crate) fn need_account(self) -> bool {
-        self.anonymous.is_some_and(|refused| seconds_since_1970().abs_diff(refused) < FRESH.as_secs())
+    /// Whether an anonymous request for a file would only be refused again.
+    pub(crate) fn need_account(self, path: &str) -> bool {
+        let fetched = seconds_since_1970().saturating_sub(FRESH.as_secs());
+        !Stored { about: About::File(path), is_public: true, fetched, refusal: self.anonymous }.holds()
+    }
+
+    /// Whether a gate has refused either of them at or after this time.
+    pub(super) fn show_gate_since(self, time: u64) -> bool {
+        [self.anonymous, self.account]
+            .into_iter()
+            .flatten()
+            .any(|(word, refused)| word == Word::Gated && refused >= time)
     }
 
     /// Whether a stored answer still holds.
-    pub(crate) fn spare(self, copy: &Document) -> bool {
-        let refused = if copy.head.is_public { self.anonymous } else { self.account };
-        !copy.status().is_success() || refused.is_none_or(|refused| refused < copy.head.fetched)
+    pub(crate) fn spare(self, about: About<'_>, copy: &Document) -> bool {
+        let Head { is_public, fetched, .. } = copy.head;
+        let refusal = if is_public { self.anonymous } else { self.account };
+        !copy.status().is_success() || Stored { about, is_public, fetched, refusal }.holds()
     }
 }

@@ -10,13 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
+use nydus_registry::registry::head::{content_range, length};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::{Object, Peer};
 use url::Url;
 
 use super::listed::{self, Entry};
 use super::route::Route;
-use super::{ERROR_CODE, GATED, WHOLE, gate, object_of, tree};
+use super::{ERROR_CODE, GATED, WHOLE, consent, deliveries, gate, object_of, tree};
 use crate::cluster::PeerRoute;
 use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
@@ -64,7 +65,7 @@ pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> 
     let FileRead { source, credential, .. } = read;
     let (Kind::HuggingFace, Route::File(place)) = (source.kind, Route::of(read.locator)) else { return Ok(None) };
     match gate::verdict(source, place, credential).await {
-        Some(refusal) if refusal.header(ERROR_CODE) == Some(GATED) && gate::protects(place.path) => {
+        Some(refusal) if refusal.header(ERROR_CODE) == Some(GATED) && consent::protects(place.path) => {
             return Err(read.refused(refusal.status()));
         }
         Some(verdict) if !verdict.head.is_refusal => {}
@@ -84,6 +85,17 @@ pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> 
         }
         (_, None) => None,
     })
+}
+
+/// Takes the successful answer from an address that [`find`] has returned. A peer has recorded its own.
+pub(in crate::upstream) async fn note_answer(read: FileRead<'_>, url: &Url, headers: &http::HeaderMap) {
+    let Route::File(place) = Route::of(read.locator) else { return };
+    let size = content_range(headers).map_or_else(|| length(headers), |(_, total)| total);
+    // A hub may send the pointer, or a page, in place of a file that it lacks.
+    let is_file = listed::find(read.source, place, read.credential).await.is_some_and(|file| Some(file.size) == size);
+    if is_file && *url == read.source.url(read.locator, None) {
+        deliveries::note(read.source, place, read.object, true).await;
+    }
 }
 
 async fn ask(read: FileRead<'_>, peer: Peer) -> Option<Url> {

@@ -10,8 +10,8 @@ use nydus_scheduler::grid::{GROUP, PIECE};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use super::route::{Place, is_commit};
-use super::{classify, name};
+use super::route::{Place, Route, is_commit};
+use super::{classify, name, refusals};
 use crate::cache::document::{Document, MAX_BODY};
 use crate::origin::Credential;
 use crate::upstream::source::client::Outgoing;
@@ -61,6 +61,8 @@ impl Tree {
             if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
                 let hash = content["oid"].as_str().unwrap_or_default();
                 self.is_masked |= hash.contains('*');
+                // A pointer must not pass for a git file, which needs no delivery.
+                let hash = if entry["lfs"].is_object() && hash.len() == 40 { "" } else { hash };
                 let size = content["size"].as_u64();
                 self.xet
                     .extend(xet.as_str().filter(|_| size.is_some_and(is_large)).map(|xet| format!("{hash}={xet:.64}")));
@@ -106,6 +108,9 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
             (document, next) = (page.document, next_query(&page.headers));
             classify(&mut document, is_commit);
             if !document.status().is_success() {
+                if let Route::Tree(place) = Route::of(&path) {
+                    refusals::note(&own, place, &theirs, &document).await;
+                }
                 return Ok(document);
             }
             tree.add(&document.body).map_err(|reason| own.client.invalid(reason))?;

@@ -88,7 +88,12 @@ impl FileRead<'_> {
             let target = Target { object: self.object, url, etag: None };
             match self.read_at(&target, range).await {
                 Err(error) if error.is_refusal() || error.is_invalid() => {}
-                outcome => return outcome.inspect(|_| self.source.targets.set(self.key(), Some(target))),
+                Err(error) => return Err(error),
+                Ok(response) => {
+                    Box::pin(shortcut::note_answer(self, &target.url, response.headers())).await;
+                    self.source.targets.set(self.key(), Some(target));
+                    return Ok(response);
+                }
             }
         }
         self.read_at(&self.locate().await?, range).await

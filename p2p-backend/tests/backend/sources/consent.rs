@@ -1,0 +1,197 @@
+//! What a hub's answers open, and what its refusals end.
+
+use nix::sys::signal::Signal;
+use nydus_test_support::needs::skip;
+
+use super::*;
+
+const SECOND: &str = "Authorization: Bearer hf_second";
+
+fn file(repository: &str, revision: &str, path: &str) -> String {
+    format!("/hf/hub/{repository}/resolve/{revision}/{path}")
+}
+
+fn tree(repository: &str, revision: &str) -> String {
+    format!("/hf/hub/api/models/{repository}/tree/{revision}?recursive=true")
+}
+
+fn restart(node: &mut Node) {
+    node.kill(Signal::SIGTERM);
+    node.run();
+}
+
+/// Returns the files of a model, whose largest one the public repository has too.
+fn with_secret(secret: &Content) -> [(&'static str, Content); 3] {
+    [("config.json", Content::of("{}")), ("kept.bin", Content::noise(2, 3 * MIB)), ("lost.bin", secret.clone())]
+}
+
+#[test]
+fn pointer_without_its_object_opens_nothing() {
+    for size in [200_000, 2 * MIB] {
+        let origins = Origins::start();
+        let hub = &origins.hub;
+        let nodes = cluster(&vec![origins.sources(); 2]);
+        let secret = Content::noise(1, size);
+        let files = with_secret(&secret);
+        hub.push("org/private", &files);
+        let commit = hub.push("org/open", &files);
+        hub.lose("org/open", "lost.bin");
+        assert_whole(&get(&nodes[0], &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+        // The sums of these very files are then known.
+        assert_status(&get(&nodes[0], "/v2/hf/hub/org/private/manifests/latest", &[&bearer()]), &[200]);
+        for node in &nodes {
+            assert_status(&get(node, &tree("org/open", "main"), &[]), &[200]);
+            files[..2].iter().for_each(|(path, it)| assert_whole(&get(node, &file("org/open", "main", path), &[]), it));
+        }
+        let lost = file("org/open", &commit, "lost.bin");
+        let blob = format!("/v2/hf/hub/org/open/blobs/sha256:{}", secret.sha256());
+        for (fault, statuses) in [(Some(Fault::Down), &[429, 502][..]), (None, &[404]), (Some(Fault::Down), &[404])] {
+            origins.set(fault);
+            for node in &nodes {
+                for headers in [&[][..], &["Range: bytes=5-99"], &["Range: bytes=5-"], &[SECOND]] {
+                    assert_status(&get(node, &lost, headers), statuses);
+                }
+                for path in ["/v2/hf/hub/org/open/manifests/latest", &blob] {
+                    assert_status(&get(node, path, &[]), statuses);
+                }
+                assert_whole(&get(node, &file("org/open", &commit, "kept.bin"), &[]), &files[1].1);
+            }
+        }
+    }
+}
+
+#[test]
+fn peer_asks_about_one_file_of_a_delivered_commit() {
+    let origins = Origins::start();
+    let hub = &origins.hub;
+    let nodes = cluster(&vec![origins.sources(); 2]);
+    for (seed, repository) in [(0, "org/open"), (10, "org/gated")] {
+        let files = Vec::from_iter((0..10).map(|at| (format!("{at}.bin"), Content::noise(seed + at, 200_000))));
+        let commit = hub.push(repository, &files);
+        for node in &nodes {
+            hub.server.take_requests();
+            assert_status(&get(node, &tree(repository, &commit), &[&bearer()]), &[200]);
+            for (path, content) in &files {
+                assert_whole(&get(node, &file(repository, &commit, path), &[&bearer()]), content);
+            }
+        }
+        let requests = hub.server.take_requests();
+        let asked = std::collections::BTreeSet::from_iter(requests.iter().map(|request| request.path()));
+        assert!(asked.iter().filter(|path| path.ends_with(".bin")).count() <= 1, "{asked:#?}");
+    }
+}
+
+#[test]
+#[ignore = "tool: the mirror of commit 6626c7d"]
+fn released_node_keeps_its_models_and_loses_its_guesses() {
+    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else { return skip("SHOAL_LISTING_MIRROR") };
+    let origins = Origins::start();
+    let hub = &origins.hub;
+    let mut node = prepare(&origins.sources(), None);
+    node.run_as(std::process::Command::new(earlier));
+    let secret = Content::noise(1, 200_000);
+    let files = with_secret(&secret);
+    hub.push("org/private", &files);
+    let commit = hub.push("org/open", &files);
+    hub.lose("org/open", "lost.bin");
+    let at = |path| file("org/open", &commit, path);
+    assert_whole(&get(&node, &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+    assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
+    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+    assert_whole(&get(&node, &at("lost.bin"), &[]), &secret);
+    let mut peer = prepare(&origins.sources(), Some(&node));
+    peer.run();
+    peer.wait_for_members(2);
+    assert_status(&get(&peer, &tree("org/open", &commit), &[]), &[200]);
+    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&peer, &at(path), &[]), content));
+    assert_status(&get(&peer, &at("lost.bin"), &[]), &[404]);
+    drop(peer);
+    origins.set(Some(Fault::Down));
+    restart(&mut node);
+    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+    origins.set(None);
+    assert_status(&get(&node, &at("lost.bin"), &[]), &[404]);
+}
+
+#[test]
+fn file_that_a_gate_leaves_open_proves_nothing() {
+    let origins = Origins::start();
+    let node = origins.node();
+    // Without LFS the tree masks nothing.
+    let files = ["example.py", "closed.json"].map(|name| (name, Content::of(name)));
+    let commit = origins.hub.push("org/lax-gated", &files);
+    let at = |path| file("org/lax-gated", &commit, path);
+    assert_whole(&get(&node, &at("closed.json"), &[&bearer()]), &files[1].1);
+    // That node has been refused anonymously, which a fresh one has not.
+    let fresh = origins.node();
+    for (node, headers) in [(&fresh, &[][..]), (&fresh, &[SECOND]), (&node, &[SECOND])] {
+        assert_status(&get(node, &tree("org/lax-gated", &commit), headers), &[200]);
+        assert_whole(&get(node, &at("example.py"), headers), &files[0].1);
+        assert_status(&head(node, &at("closed.json"), headers), &[401, 403]);
+    }
+}
+
+#[test]
+fn refusal_on_any_route_ends_all_of_one_caller() {
+    let origins = Origins::start();
+    let hub = &origins.hub;
+    let mut node = origins.node();
+    let files = ["policy/model.bin", "credit_card.parquet", "README.md"].map(|name| (name, Content::of(name)));
+    let refused_routes = [
+        ("gated", "REPO/resolve/main/other"),
+        ("private", "REPO/resolve/main/other"),
+        ("private", "api/models/REPO/revision/other"),
+        ("private", "api/models/REPO/tree/COMMIT/policy"),
+        ("private", "api/models/REPO/refs?other"),
+        ("private", "api/models/REPO/commits/COMMIT"),
+    ];
+    let mut paths = Vec::new();
+    for (number, (kind, route)) in refused_routes.into_iter().enumerate() {
+        let repository = &format!("org/{kind}-{number}");
+        let commit = hub.push(repository, &files);
+        let mut closed = Vec::from_iter(files.iter().map(|(path, _)| file(repository, &commit, path)));
+        if kind == "gated" {
+            closed.pop();
+        } else {
+            closed.extend([tree(repository, &commit), format!("/hf/hub/api/models/{repository}/revision/{commit}")]);
+        }
+        hub.set_second_token(Some("hf_second"));
+        for caller in [SECOND, &bearer()] {
+            closed.iter().for_each(|path| assert_status(&get(&node, path, &[caller]), &[200]));
+        }
+        hub.set_second_token(None);
+        let route = route.replace("REPO", repository).replace("COMMIT", &commit);
+        assert_status(&get(&node, &format!("/hf/hub/{route}"), &[SECOND]), &[403, 404]);
+        paths.extend(closed);
+    }
+    origins.set(Some(Fault::Down));
+    restart(&mut node);
+    for path in &paths {
+        assert_eq!([SECOND, &bearer()].map(|caller| head(&node, path, &[caller]).status), [502, 200], "{path}");
+    }
+}
+
+#[test]
+fn firewall_and_missing_file_end_nothing() {
+    let origins = Origins::start();
+    let hub = &origins.hub;
+    let node = origins.node();
+    let files = model(1, MIB);
+    let mut paths = Vec::new();
+    for repository in ["org/open", "org/gated"] {
+        hub.push(repository, &files);
+        let own = [tree(repository, "main"), file(repository, "main", "config.json")];
+        own.iter().for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
+        for status in [403, 404] {
+            origins.set(Some(Fault::Status(status)));
+            assert_status(&get(&node, &file(repository, "main", "other"), &[&bearer()]), &[status]);
+        }
+        origins.set(Some(Fault::Status(403)));
+        assert_status(&get(&node, &own[1], &[&bearer(), NO_CACHE]), &[403]);
+        origins.set(None);
+        // Only the right to the commit describes this one.
+        paths.extend(own.into_iter().chain([file(repository, "main", "vocab.txt")]));
+    }
+    origins.set(Some(Fault::Down));
+    paths.iter().for_each(|path| assert_status(&head(&node, path, &[&bearer(), NO_CACHE]), &[200]));
+}
