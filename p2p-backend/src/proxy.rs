@@ -10,6 +10,7 @@ mod manifest;
 mod manifest_cache;
 pub(crate) mod naming;
 mod outage;
+pub(crate) mod own_realm;
 pub(crate) mod prefixed;
 mod profile;
 mod public;
@@ -99,8 +100,8 @@ impl Proxy {
     pub(crate) fn new(services: &Services, settings: &Settings, parser: RequestParser) -> Arc<Self> {
         let parser = Arc::new(parser);
         let requests = Arc::new(Semaphore::new(MAX_REQUESTS));
-        let outages = Outages::new(services);
         let records = PublicRecords::new(services, &parser);
+        let outages = Outages::new(services, &records);
         let admission = Admission::new(services, settings, &outages, &records);
         let manifests = Manifests::new(services, &admission, &outages, &records);
         Arc::new(Self {
@@ -183,6 +184,8 @@ impl Proxy {
                 {
                     parsed.authorization = None;
                 }
+                let registry = parsed.registry.as_deref().unwrap_or_default();
+                parsed.authorization = self.upstreams.meant_for(registry, parsed.authorization.as_ref()).cloned();
                 let kind = match parsed.target {
                     Target::Ping => "ping",
                     Target::Blob { .. } => "blob",
@@ -196,6 +199,10 @@ impl Proxy {
                         let answer = match answer {
                             Err(failure) if failure.is_outage() => {
                                 self.manifests.recorded_manifest(&parsed, &failure).await.ok_or(failure)
+                            }
+                            Err(failure) => {
+                                self.outages.note_failure(&parsed, &failure).await;
+                                Err(failure)
                             }
                             answer => answer,
                         };
@@ -246,6 +253,7 @@ impl Proxy {
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let caller = parsed.authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()));
+        let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
         let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
         };
@@ -267,7 +275,6 @@ impl Proxy {
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
             };
-            let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
             ContentRequest {
                 context: Arc::new(context),
                 head: parsed.head,
@@ -288,7 +295,7 @@ impl Proxy {
                 Some(body) => self.profiles.put_profile(&content(repo, digest, "blobs"), body).await,
                 None => self.profiles.profile(&content(repo, digest, "blobs")).await,
             },
-            Target::Tag { repo, tag } => self.manifests.tag(parsed, registry, repo, tag, caller, headers).await,
+            Target::Tag { repo, tag } => self.manifests.tag(parsed, registry, repo, tag, [caller, mark], headers).await,
         }
     }
 

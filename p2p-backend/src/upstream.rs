@@ -15,6 +15,7 @@ pub(crate) mod index;
 mod link;
 pub(crate) mod links;
 mod probe;
+pub(crate) mod refusal;
 mod registry;
 pub(crate) mod source;
 mod spool;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
+use nydus_registry::http::authority;
 use nydus_registry::registry::Client;
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_scheduler::port::Upstream;
@@ -40,6 +42,7 @@ use crate::origin;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::settings::Settings;
+use crate::settings::source::Kind;
 use answer::{Payload, partial};
 use challengers::Challengers;
 use link::{Link, Received};
@@ -143,6 +146,16 @@ impl Upstreams {
 
     pub(crate) fn links(&self) -> &Links {
         &self.links
+    }
+
+    /// Returns a caller's `Authorization` unless it holds a hub's token and the registry is no hub.
+    ///
+    /// A client has one login for this mirror's address, and sends it for models and for the images of registries alike.
+    pub(crate) fn meant_for<'h>(&self, registry: &str, theirs: Option<&'h HeaderValue>) -> Option<&'h HeaderValue> {
+        let hubs = Vec::from_iter(self.sources.values().filter(|source| source.kind == Kind::HuggingFace));
+        let is_hub =
+            || hub::REGISTRIES.contains(&registry) || hubs.iter().any(|it| authority(&it.client.url) == registry);
+        theirs.filter(|theirs| hubs.is_empty() || !hub::is_token(theirs) || is_hub())
     }
 
     pub(crate) fn probe(&self) -> Probe<'_> {

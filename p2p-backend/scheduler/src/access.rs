@@ -3,6 +3,8 @@
 //! A cached piece was fetched with one caller's token. Another caller gets it only if the registry lets its own token read the same digest in the
 //! same repository. A grant is fresh for [`Config::grant`], or for [`Config::public`] and all callers if it needed no token. For
 //! [`Config::grace`] after that it is stale: good only while the registry cannot be asked. Keys are keyed hashes, of no use elsewhere.
+//!
+//! The grants of one caller in one repository are neighbors, so a refusal ends them together, also after a restart.
 
 mod pending;
 
@@ -13,12 +15,14 @@ use crate::config::Config;
 use crate::grid::Object;
 use crate::port::Caller;
 use crate::protocol::Origin;
-use crate::registries::split_origin;
+use crate::registries::{repository, split_origin};
 use crate::time::Time;
 pub(crate) use pending::PendingChecks;
 
 /// Beyond this many grants the older half is dropped, which costs a request each.
 const MAX_GRANTS: usize = 65_536;
+/// The bytes of a grant's slot that name its caller and repository.
+const HOLDER: usize = 16;
 
 /// A caller reading a blob or manifest of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +75,21 @@ impl AuthKeys {
             &access.object.0.0,
         ])
     }
+
+    /// Returns the first slot of a caller in a repository, which holds its refusal.
+    fn refusal_slot(&self, access: &Access) -> [u8; 32] {
+        let caller = access.caller.unwrap_or_else(|| self.hash(&[b"nobody"]));
+        let mut slot = self.hash(&[b"holder", &caller, repository(&access.origin).as_bytes()]);
+        slot[HOLDER..].fill(0);
+        slot
+    }
+
+    /// Returns where the grant of an access is kept. An earlier release has kept it under its key.
+    fn slot(&self, access: &Access) -> [u8; 32] {
+        let mut slot = self.refusal_slot(access);
+        slot[HOLDER..].copy_from_slice(&self.key(access)[HOLDER..]);
+        slot
+    }
 }
 
 /// What the cache knows of an access, with the size of the blob if the registry confirmed it.
@@ -87,7 +106,7 @@ pub enum Authorization {
 /// A grant as it is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SavedGrant {
-    /// See [`AuthKeys::key`].
+    /// A keyed hash of the access.
     pub key: [u8; 32],
     /// The blob's size.
     pub size: u64,
@@ -137,9 +156,20 @@ impl AuthCache {
         std::mem::take(&mut self.changed).then(|| self.grants.iter().filter_map(saved).collect())
     }
 
+    fn find(&self, access: &Access) -> Option<&Grant> {
+        // The key of an earlier release does not tell its repository, so a refusal cannot remove that grant and hides it.
+        let earlier = || self.grants.get(&self.keys.key(access)).filter(|_| !self.is_refused(access));
+        self.grants.get(&self.keys.slot(access)).or_else(earlier)
+    }
+
+    /// Whether the registry's last word to this caller in this repository was a refusal.
+    pub(crate) fn is_refused(&self, access: &Access) -> bool {
+        self.grants.contains_key(&self.keys.refusal_slot(access))
+    }
+
     /// Looks for the caller's own grant only.
     pub(crate) fn exact(&self, access: &Access, now: Time) -> Authorization {
-        match self.grants.get(&self.keys.key(access)) {
+        match self.find(access) {
             Some(grant) if now < grant.fresh_until => Authorization::Fresh(grant.size),
             Some(grant) if now < grant.expiry => Authorization::Stale(grant.size),
             _ => Authorization::Unknown,
@@ -170,24 +200,29 @@ impl AuthCache {
 
     /// Extends a caller's grant to the mark of its credential, as a stale one: during an outage that credential gets no token.
     pub fn extend_to_mark(&mut self, access: &Access, mark: [u8; 32], now: Time) {
-        if let Some(&grant) = self.grants.get(&self.keys.key(access)).filter(|grant| grant.public.is_none()) {
+        if let Some(&grant) = self.find(access).filter(|grant| grant.public.is_none()) {
             self.insert(&access.by(Some(mark)), Grant { fresh_until: now, ..grant });
         }
     }
 
     fn insert(&mut self, access: &Access, grant: Grant) {
+        // Any caller can cause refusals, so they never take the room of a grant.
+        if self.grants.len() >= MAX_GRANTS {
+            self.grants.retain(|slot, _| slot[HOLDER..] != [0; 32 - HOLDER]);
+        }
         if self.grants.len() >= MAX_GRANTS {
             let mut expiries: Vec<Time> = self.grants.values().map(|grant| grant.expiry).collect();
             let median = *expiries.select_nth_unstable(MAX_GRANTS / 2).1;
             self.grants.retain(|_, grant| grant.expiry > median);
         }
-        self.grants.insert(self.keys.key(access), grant);
+        self.grants.remove(&self.keys.refusal_slot(access));
+        self.grants.insert(self.keys.slot(access), grant);
         self.changed = true;
     }
 
     /// Adds a size that was confirmed after the grant.
     pub(crate) fn confirm_size(&mut self, access: &Access, size: u64) {
-        for key in [self.keys.key(access), self.keys.key(&access.by(None))] {
+        for key in [self.keys.slot(access), self.keys.slot(&access.by(None))] {
             if let Some(Grant { size: unconfirmed @ None, .. }) = self.grants.get_mut(&key) {
                 (*unconfirmed, self.changed) = (Some(size), true);
             }
@@ -196,7 +231,39 @@ impl AuthCache {
 
     /// Removes the caller's own grant.
     pub fn revoke(&mut self, access: &Access) {
-        self.changed |= self.grants.remove(&self.keys.key(access)).is_some();
+        for key in [self.keys.slot(access), self.keys.key(access)] {
+            self.changed |= self.grants.remove(&key).is_some();
+        }
+    }
+
+    /// Removes all of the caller's own grants in the repository of `access`.
+    pub fn revoke_repository(&mut self, access: &Access, now: Time) {
+        let first = self.keys.refusal_slot(access);
+        let own =
+            self.grants.range(first..).map(|(slot, _)| *slot).take_while(|slot| slot[..HOLDER] == first[..HOLDER]);
+        let own = Vec::from_iter(own);
+        self.changed |= own != [first];
+        own.iter().for_each(|slot| _ = self.grants.remove(slot));
+        if self.grants.len() < MAX_GRANTS {
+            self.grants
+                .insert(first, Grant { size: Some(0), fresh_until: now, expiry: now + self.grace, public: None });
+        }
+    }
+
+    /// Returns the caller's own grant, for [`Self::put_back`].
+    pub fn copy(&self, access: &Access, now: Time) -> Option<SavedGrant> {
+        let grant = self.find(access)?;
+        Some(SavedGrant { key: self.keys.slot(access), size: grant.size?, left: grant.expiry.since(now) })
+    }
+
+    /// Restores a grant as a stale one, if it has been removed.
+    pub fn put_back(&mut self, SavedGrant { key, size, left }: SavedGrant, now: Time) {
+        self.grants.entry(key).or_insert(Grant {
+            size: Some(size),
+            fresh_until: now,
+            expiry: now + left,
+            public: None,
+        });
     }
 
     /// Removes every grant. Their keys do not tell to which registry they belong.
@@ -271,6 +338,43 @@ mod tests {
         cache.restore(cache.keys, &saved, at(0));
         assert_eq!([0, 3599, 3600].map(|time| cache.lookup(&ann, at(time))), [Stale(SIZE), Stale(SIZE), Unknown]);
         assert_eq!(cache.lookup(&ann.by(BOB), at(0)), Unknown, "without a confirmed size it is not stored");
+    }
+
+    #[test]
+    fn refusal_ends_one_caller_in_one_repository() {
+        let ended = [access(ANN, "r/x", 1), access(ANN, "r/x", 2), access(ANN, "r/x#scoped", 3)];
+        let others = [access(BOB, "r/x", 1), access(None, "r/x", 4), access(ANN, "r/y", 1), access(ANN, "q/x", 1)];
+        let restart = |cache: &mut AuthCache| {
+            let saved = cache.take_changes(at(0)).unwrap();
+            cache.restore(cache.keys, &saved, at(0));
+        };
+        for written_by in ["this process", "an earlier process", "an earlier release"] {
+            let mut cache = AuthCache::new(&Config::default());
+            ended.iter().chain(&others).for_each(|access| cache.grant(access, SIZE, at(0)));
+            if written_by == "an earlier process" {
+                restart(&mut cache);
+            } else if written_by == "an earlier release" {
+                let saved = |access| SavedGrant { key: cache.keys.key(access), size: 7, left: Duration::from_secs(9) };
+                let saved = Vec::from_iter(ended.iter().chain(&others).map(saved));
+                cache.restore(cache.keys, &saved, at(0));
+            }
+            assert!(ended.iter().all(|access| cache.exact(access, at(0)) != Unknown), "{written_by}");
+            cache.revoke_repository(&ended[0], at(0));
+            restart(&mut cache);
+            assert_eq!(ended.each_ref().map(|access| cache.exact(access, at(0))), [Unknown; 3], "{written_by}");
+            assert_eq!(others.each_ref().map(|access| cache.exact(access, at(0))), [Stale(SIZE); 4], "{written_by}");
+        }
+    }
+
+    #[test]
+    fn refusals_displace_no_grant() {
+        let (mut cache, ann) = granted(ANN);
+        for number in 0..MAX_GRANTS as u64 + 10 {
+            cache.revoke_repository(&ann.by(Some(cache.keys.caller(&number.to_le_bytes()))), at(400));
+        }
+        assert_eq!(cache.grants.len(), MAX_GRANTS);
+        cache.grant(&ann.by(BOB), SIZE, at(400));
+        assert_eq!(cache.lookup(&ann, at(400)), Stale(SIZE));
     }
 
     #[test]

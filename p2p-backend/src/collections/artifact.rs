@@ -200,7 +200,7 @@ impl Artifacts {
         let said = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let said = said["errors"][0]["message"].as_str().unwrap_or_default();
         let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
-        self.logins.log_out(registry, repository, error.status());
+        self.logins.log_out(registry, repository, caller.credential.authorization.as_ref(), error.status());
         Err(error)
     }
 

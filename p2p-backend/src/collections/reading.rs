@@ -110,7 +110,8 @@ impl Reader {
                 let context =
                     FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
                 let size = self.blobs.admit_blob(&context).await.map_err(Error::from);
-                (context, size.inspect_err(|error| self.logins.log_out(registry, repo, error.status()))?)
+                let theirs = caller.credential.authorization.as_ref();
+                (context, size.inspect_err(|error| self.logins.log_out(registry, repo, theirs, error.status()))?)
             }
         };
         if (context.access.object, size) == (file.object, file.size) {

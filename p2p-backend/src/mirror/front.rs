@@ -17,6 +17,7 @@ use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
 use crate::proxy::Proxy;
 use crate::proxy::logins::Logins;
+use crate::proxy::own_realm::{self, OwnRealm};
 use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::Refused;
 use crate::settings::PrepareError;
@@ -101,6 +102,7 @@ impl Front {
         if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
             return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");
         }
+        let has_login = own_realm::take_login(request.headers_mut());
         if is_proxied && !is_tunnel {
             if listener == Listener::Node {
                 let finding = Box::pin(self.proxy.realms.find(request.method(), request.uri()));
@@ -128,10 +130,24 @@ impl Front {
         if self.models.serves(&request) {
             return Box::pin(self.models.clone().answer(request)).await;
         }
-        match Prefixed::of(&self.proxy.parser, &request) {
-            Some(prefixed) => Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await,
-            None => self.proxy.clone().answer(request).await,
+        if let Some(prefixed) = Prefixed::of(&self.proxy.parser, &request) {
+            return Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await;
         }
+        let has_realm = self.proxy.parser.default_registry.is_some() && self.catalog.hubs().next().is_some();
+        let realm = (has_realm && !is_proxied && !is_tunnel).then(|| OwnRealm::of(&request, has_login)).flatten();
+        let mut answer = match realm.as_ref().and_then(|_| OwnRealm::answer(&request, has_login)) {
+            Some(answer) => {
+                let labels = ResponseLabels { kind: "ping", code: answer.status().as_u16() };
+                self.metrics.requests.get_or_create(&labels).inc();
+                answer
+            }
+            None if has_login => Box::pin(self.logins.answer(request, &self.proxy)).await,
+            None => self.proxy.clone().answer(request).await,
+        };
+        if let Some(realm) = realm {
+            realm.challenge(&mut answer);
+        }
+        answer
     }
 
     fn apply_rules(&self, request: &Request, listener: Listener) -> Result<Destination, String> {

@@ -1,15 +1,15 @@
 //! Admits a request: by a fresh grant, else by the registry's answer, else during an outage by a stale grant.
 
+mod decision;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
-use http::StatusCode;
 use nydus_control::offload::Name;
 use nydus_host::sync::lock;
-use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
@@ -25,6 +25,8 @@ use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::upstream::Upstreams;
+use crate::upstream::refusal::Ends;
+use decision::{Decision, Facts, Word};
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
@@ -98,54 +100,52 @@ impl Admission {
             return Ok((*size, Held::new()));
         }
         let count = |result| self.metrics.checks.get_or_create(&CheckLabel { result }).inc();
-        let known = self.driver.auth_cache(|cache, now| match cache.lookup(&context.access, now) {
-            Authorization::Unknown => match cache.lookup(&context.access.by(ANONYMOUS_TOKEN), now) {
-                Authorization::Fresh(size) | Authorization::Stale(size) => {
-                    Authorization::Stale(size).max(cache.lookup(&context.access.by(*mark), now))
-                }
-                Authorization::Unknown => cache.lookup(&context.access.by(*mark), now),
-            },
-            known => known,
-        });
-        let mut stale = match known {
-            Authorization::Fresh(Some(size)) => {
-                count("remembered");
-                self.outages.probe_content(context, size);
-                return Ok((size, Held::new()));
-            }
-            Authorization::Fresh(size) | Authorization::Stale(size) => {
-                size.or_else(|| self.store.held(&context.digest()).map(|pin| pin.size()))
-            }
-            Authorization::Unknown => None,
+        let cached = self.store.held(&context.digest()).map(|pin| pin.size());
+        let facts = |registry, recorded| {
+            self.driver.auth_cache(|cache, now| {
+                let [own, mark, anonymous] = [context.access.caller, *mark, ANONYMOUS_TOKEN]
+                    .map(|caller| cache.lookup(&context.access.by(caller), now));
+                Facts { registry, own, mark, anonymous, cached, recorded }
+            })
         };
-        if stale.is_none() && lock(&self.silent).contains_key(context.registry()) {
-            stale = self.records.public_size(context).await;
+        let mut known = facts(Word::Unasked, None);
+        if let Decision::Remembered(size) = known.decide() {
+            count("remembered");
+            self.outages.probe_content(context, size);
+            return Ok((size, Held::new()));
         }
-        if let Some(size) = stale.filter(|_| self.is_silent(content)) {
+        if known.earlier().is_none() && lock(&self.silent).contains_key(context.registry()) {
+            known.recorded = self.records.public_size(context).await;
+        }
+        if let Decision::Earlier(size) = (Facts { registry: Word::Failed, ..known }).decide()
+            && self.is_silent(content)
+        {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
-        let waits_for_whole = context.whole && stale.is_none();
+        let waits_for_whole = context.whole && known.earlier().is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
-        if stale.is_none() && checked.as_ref().is_err_and(|error| !error.is_refusal()) {
-            stale = self.records.public_size(context).await;
+        let word = match &checked {
+            Ok((size, _)) => Word::Granted(*size),
+            Err(error) if error.is_refusal() => Word::Refused,
+            Err(_) => Word::Failed,
+        };
+        // A refusal of another request may have ended the caller's grants meanwhile.
+        known = facts(word, known.recorded);
+        if known.decide() == Decision::Unknown {
+            known.recorded = self.records.public_size(context).await;
         }
-        match (checked, stale) {
+        match (checked, known.decide()) {
             (Ok(granted), _) => {
                 count("granted");
                 self.outages.probe_content(context, granted.0);
                 Ok(granted)
             }
-            (Err(error), _) if error.is_refusal() => {
+            (Err(error), Decision::Refused) => {
                 count("denied");
-                // A 401 concerns the token, missing or expired, and not the credential.
-                let is_about_token = matches!(*error, UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. });
-                if mark.is_some() && !is_about_token && context.credential.authorization.is_some() {
-                    self.driver.auth_cache(|cache, _| cache.revoke(&context.access.by(*mark)));
-                }
                 Err(Failure::Upstream(error))
             }
-            (Err(error), Some(size)) => {
+            (Err(error), Decision::Earlier(size)) => {
                 if error.is_timeout() {
                     self.note_silence(context.registry());
                 }
@@ -153,7 +153,7 @@ impl Admission {
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
                 Ok((size, Held::new()))
             }
-            (Err(error), None) => {
+            (Err(error), _) => {
                 count("unknown");
                 Err(if let UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } = *error {
                     Failure::Upstream(error)
@@ -162,6 +162,12 @@ impl Admission {
                 })
             }
         }
+    }
+
+    /// Takes from a caller what the registry's answer to its own request ends.
+    pub(super) fn note_refusal(&self, context: &FetchContext, mark: Option<[u8; 32]>, error: &UpstreamError) {
+        let ends = Ends::of(error, context.credential.authorization.as_ref());
+        self.driver.auth_cache(|cache, now| ends.apply(cache, &context.access, mark, now));
     }
 
     /// Times out with the headers timeout, unless the caller wants the whole blob and has no grant to fall back on.
@@ -226,8 +232,12 @@ impl Admission {
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&this.silent).remove(context.registry());
             }
-            if let (Ok(_), Some(mark)) = (&answer, mark) {
-                this.driver.auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
+            match (&answer, mark) {
+                (Ok(_), Some(mark)) => {
+                    this.driver.auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
+                }
+                (Ok(_), None) => {}
+                (Err(error), _) => this.note_refusal(&context, mark, error),
             }
             lock(&this.checks).remove(&own_key);
             answer

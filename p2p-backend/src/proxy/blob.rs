@@ -35,6 +35,7 @@ use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
 use crate::upstream::Upstreams;
+use crate::upstream::refusal::Ends;
 
 /// Answers requests for blobs.
 #[derive(Debug)]
@@ -106,7 +107,7 @@ impl Blobs {
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         if content.head && headers.contains_key(CONFIRM) {
-            return self.confirm(&content.context).await;
+            return self.confirm(content).await;
         }
         let begun = Instant::now();
         let lists = content.head && headers.contains_key(CACHED);
@@ -162,10 +163,17 @@ impl Blobs {
     }
 
     /// Answers HEAD by the upstream's word alone: the caller is about to evict its copy, and this cache may evict too.
-    async fn confirm(&self, context: &FetchContext) -> Result<Response, Failure> {
+    async fn confirm(&self, content: &ContentRequest) -> Result<Response, Failure> {
+        let context = &content.context;
         let limit = self.headers_within;
         let confirmed = tokio::time::timeout(limit, Box::pin(self.upstreams.probe().confirm(&context.call()))).await;
-        let size = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })??;
+        let confirmed = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })?;
+        // Peers may still have a blob that the registry has lost.
+        let is_refusal = |error| Ends::of(error, context.credential.authorization.as_ref()).is_repository();
+        if let Some(error) = confirmed.as_ref().err().filter(|error| is_refusal(error)) {
+            self.admission.note_refusal(context, content.mark, error);
+        }
+        let size = confirmed?;
         let mut answer = Response::new(Body::empty());
         answer.headers_mut().insert(CONFIRM, HeaderValue::from_static("1"));
         answer.headers_mut().extend(size.map(|size| (CONTENT_LENGTH, size.into())));

@@ -2,19 +2,23 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use http::header::ACCEPT;
+use axum::extract::Request;
+use axum::response::Response;
+use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::registry::{Access, Call, Client, RegistryError};
 use nydus_scheduler::AuthKeys;
 
-use super::ANY_MANIFEST;
+use super::{ANY_MANIFEST, CONTENT_DIGEST, Proxy};
 use crate::services::Services;
+use crate::upstream::refusal::Ends;
 use crate::upstream::{self, Upstreams};
 
-/// Beyond this many logins all are dropped, which costs a token each.
+/// Beyond this many logins the least recently used one is dropped, which costs a token.
 const MAX_LOGINS: usize = 1024;
 
 #[derive(Debug, Clone)]
@@ -23,6 +27,7 @@ struct Login {
     client: Client,
     /// During an outage the caller's grants are found by it.
     last: Option<HeaderValue>,
+    used: Instant,
 }
 
 /// Registry, repository and caller.
@@ -59,14 +64,14 @@ impl Logins {
             .links()
             .registry_client(registry)
             .ok_or_else(|| LoginError(StatusCode::BAD_REQUEST, format!("{registry} is not configured")))?;
-
+        let theirs = self.upstreams.meant_for(registry, theirs);
         let account = match theirs.map(|value| value.to_str().unwrap_or_default().strip_prefix("Basic ")) {
             None if !lends => "",
             Some(Some(account)) => account,
             // A token, or the lent account.
             _ => return Ok(theirs.cloned()),
         };
-        let key = (registry.to_owned(), repository.to_owned(), theirs.map(|value| self.keys.caller(value.as_bytes())));
+        let key = self.key(registry, repository, theirs);
         let known = lock(&self.logins).get(&key).cloned();
         let credential = nydus_registry::Credential::from_auth(account)
             .map_err(|error| LoginError(StatusCode::BAD_REQUEST, error.to_string()))?;
@@ -94,28 +99,74 @@ impl Logins {
                 match client.call(&call).await {
                     // The read itself shows whether the login is good.
                     Err(RegistryError::Refused(_)) if call.is_tentative => {}
+                    // A login that has met no challenge in an outage would never get a token.
+                    Ok(answer)
+                        if answer.status().is_server_error() || answer.status() == StatusCode::TOO_MANY_REQUESTS =>
+                    {
+                        return Err(client.refusal(&Method::HEAD, answer).await);
+                    }
                     answer => drop(answer?),
                 }
             }
-            Ok::<_, RegistryError>(Login { last: client.authorization(&call).await?, client })
+            Ok::<_, RegistryError>(Login { last: client.authorization(&call).await?, client, used: Instant::now() })
         };
         match Box::pin(attempt).await {
             Ok(login) => {
                 let mut logins = lock(&self.logins);
-                if logins.len() >= MAX_LOGINS {
-                    logins.clear();
+                if logins.len() >= MAX_LOGINS && !logins.contains_key(&key) {
+                    let oldest = logins.iter().min_by_key(|(_, login)| login.used).map(|(key, _)| key.clone());
+                    oldest.iter().for_each(|oldest| _ = logins.remove(oldest));
                 }
                 Ok(logins.entry(key).insert_entry(login).get().last.clone())
             }
             Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
-            Err(error) => Err(LoginError(error.status().unwrap_or(StatusCode::BAD_GATEWAY), text::report(&error))),
+            Err(error) => {
+                // Its last token would go on opening the cache in an outage.
+                if Ends::of_login(&error).is_repository() {
+                    lock(&self.logins).remove(&key);
+                }
+                Err(LoginError(error.status().unwrap_or(StatusCode::BAD_GATEWAY), text::report(&error)))
+            }
         }
     }
 
-    /// Forgets the logins to a repository after a 401: the registry may have begun to ask for a token.
-    pub(crate) fn log_out(&self, registry: &str, repository: &str, status: StatusCode) {
+    /// Forgets the login of one caller after a 401: the registry may have begun to ask for a token.
+    pub(crate) fn log_out(&self, registry: &str, repository: &str, theirs: Option<&HeaderValue>, status: StatusCode) {
         if status == StatusCode::UNAUTHORIZED {
-            lock(&self.logins).retain(|key, _| (&*key.0, &*key.1) != (registry, repository));
+            let key = self.key(registry, repository, self.upstreams.meant_for(registry, theirs));
+            lock(&self.logins).remove(&key);
         }
+    }
+
+    fn key(&self, registry: &str, repository: &str, theirs: Option<&HeaderValue>) -> Key {
+        (registry.to_owned(), repository.to_owned(), theirs.map(|value| self.keys.caller(value.as_bytes())))
+    }
+
+    /// Answers a request whose caller has a password or nothing, with the token that the mirror gets for it.
+    pub(crate) async fn answer(&self, mut request: Request, proxy: &Arc<Proxy>) -> Response {
+        let mut logged_in = None;
+        // The proxy reports a request that does not parse, and the registry's answer to one without a token.
+        let parsed = proxy.parser.read(request.method(), request.uri(), request.headers()).ok();
+        if let Some(parsed) = &parsed
+            && let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo())
+        {
+            match self.log_in(registry, repo, request.uri().path(), parsed.authorization.as_ref()).await {
+                Ok(token) => {
+                    logged_in = Some((registry, repo, parsed.authorization.as_ref(), token.is_some()));
+                    token.map(|token| request.headers_mut().insert(AUTHORIZATION, token));
+                }
+                Err(error) => tracing::debug!(%error, registry, repo, "could not get a token for a caller"),
+            }
+        }
+        let answer = proxy.clone().answer(request).await;
+        if let Some((registry, repo, theirs, has_token)) = logged_in {
+            self.log_out(registry, repo, theirs, answer.status());
+            if let Some(Ok(digest)) =
+                answer.headers().get(CONTENT_DIGEST).filter(|_| has_token).map(HeaderValue::to_str)
+            {
+                proxy.naming.publish_if_public(registry, repo, digest);
+            }
+        }
+        answer
     }
 }

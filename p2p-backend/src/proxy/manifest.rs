@@ -29,6 +29,7 @@ use crate::scope::Scopes;
 use crate::services::Services;
 use crate::transfer::Driver;
 use crate::upstream::consent::may_be_message;
+use crate::upstream::refusal::Ends;
 use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
@@ -117,12 +118,13 @@ impl Manifests {
         }
         let accept = accepted(headers);
         let call = Call { accept: accept.as_ref(), ..content.context.call() };
+        let note = |error: &UpstreamError| self.admission.note_refusal(&content.context, content.mark, error);
         if content.head
-            && let Some(answer) = self.look(&call).await?
+            && let Some(answer) = self.look(&call).await.inspect_err(note)?
         {
             return Ok(relay(&answer));
         }
-        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await?;
+        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await.inspect_err(note)?;
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
         self.outages.probe_content(&content.context, size);
@@ -135,7 +137,7 @@ impl Manifests {
         registry: &str,
         repo: &str,
         tag: &str,
-        caller: Caller,
+        [caller, mark]: [Caller; 2],
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
         let path = format!("/v2/{repo}/manifests/{tag}");
@@ -157,11 +159,13 @@ impl Manifests {
             Err(error) => error,
         };
         if let UpstreamError::Refused { status, .. } = error {
-            // Some registries return 404 to callers without access, so the tag may still exist.
+            // Some registries return 404 to callers without access, so other callers keep the tag. Only its public record ends.
             if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
-                lock(&self.tags).note(request.key, Resolution { descriptor: None, accept: request.accept, asked });
+                let gone = Resolution { descriptor: None, accept: request.accept, asked };
+                lock(&self.tags).note(gone_key(&request.key), gone);
             }
-            self.driver.auth_cache(|cache, _| cache.revoke(&request.access));
+            let ends = Ends::of(&error, request.call.authorization);
+            self.driver.auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
             // The tag may be gone or private by now.
             if self.is_granted(&anonymous.access) {
                 self.probe_tag(&request);
@@ -195,7 +199,7 @@ impl Manifests {
             let Anonymous::Granted(headers) = &answer else { return answer };
             let kept = this.described_manifest(&request, headers);
             let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
-                return Anonymous::Refused;
+                return Anonymous::Refused(Ends::Content);
             };
             this.note_answer(&request, Some(descriptor), headers, asked).map_or(Anonymous::Unknown, |()| answer)
         });
@@ -306,7 +310,9 @@ impl Manifests {
     /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.
     fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
         let key = hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()]);
-        lock(&self.tags).get(&key).is_some_and(|known| {
+        let tags = lock(&self.tags);
+        let newest = [key, gone_key(&key)].iter().filter_map(|key| tags.get(key)).max_by_key(|known| known.asked);
+        newest.is_some_and(|known| {
             // A record's time has whole seconds.
             known.descriptor.as_ref().map(|it| &it.digest) != Some(digest)
                 && known.asked.elapsed() <= age + Duration::from_secs(1)
@@ -331,7 +337,8 @@ impl Manifests {
         match upstream.send(Upstream::Registry, &call).await {
             Ok(answer) if may_be_message(&answer.headers) => Ok(None),
             Ok(answer) => Ok(Some(answer.headers)),
-            Err(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 400 | 405 | 406) => Ok(None),
+            // Only a body tells the registry's 403 from a firewall's.
+            Err(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 400 | 403 | 405 | 406) => Ok(None),
             Err(UpstreamError::Broken { status, .. }) if status.as_u16() == 501 => Ok(None),
             Err(error) => Err(error),
         }
@@ -397,6 +404,11 @@ type Fetched = (Manifest, HeaderMap);
 fn is_manifest(body: &[u8]) -> bool {
     let fields = nydus_host::text::from_json::<HashMap<String, IgnoredAny>>(body);
     fields.is_ok_and(|fields| fields.contains_key("schemaVersion"))
+}
+
+/// Returns where it is noted that the registry has told a caller that a tag is gone.
+fn gone_key(tag: &TagKey) -> TagKey {
+    hash(&[tag])
 }
 
 fn hash(parts: &[&[u8]]) -> [u8; 32] {

@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use nydus_host::sync::lock;
+use nydus_rafs::Digest;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::port::Caller;
-use nydus_scheduler::{Access, Authorization};
+use nydus_scheduler::{Access, Authorization, Object};
 
 use super::failure::Failure;
+use super::public::PublicRecords;
 use super::request::{ParsedRequest, Target};
 use crate::origin::error::UpstreamError;
 use crate::origin::split_hash;
@@ -22,6 +24,7 @@ use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
+use crate::upstream::refusal::Ends;
 use crate::upstream::{Anonymous, Upstreams};
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
@@ -93,15 +96,17 @@ pub(super) fn is_bearer(authorization: Option<&HeaderValue>) -> bool {
 pub(super) struct Outages {
     driver: Arc<Driver>,
     upstreams: Arc<Upstreams>,
+    records: Arc<PublicRecords>,
     tasks: Tasks,
     repositories: Mutex<Repositories>,
 }
 
 impl Outages {
-    pub(super) fn new(services: &Services) -> Arc<Self> {
+    pub(super) fn new(services: &Services, records: &Arc<PublicRecords>) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
             upstreams: services.upstreams.clone(),
+            records: records.clone(),
             tasks: services.tasks.clone(),
             repositories: Mutex::default(),
         })
@@ -139,6 +144,32 @@ impl Outages {
         failure
     }
 
+    /// Ends what is public in a repository that has refused a caller without a credential, and offers it no token.
+    pub(super) async fn note_failure(&self, parsed: &ParsedRequest, failure: &Failure) {
+        let (Some(registry), None, Failure::Upstream(error)) = (&parsed.registry, &parsed.authorization, failure)
+        else {
+            return;
+        };
+        let (Target::Tag { repo, .. } | Target::Manifest { repo, .. } | Target::Blob { repo, .. }) = &parsed.target
+        else {
+            return;
+        };
+        let UpstreamError::Refused { challenges, .. } = &**error else { return };
+        let ends = Ends::of(error, None);
+        if ends.is_repository() && !challenges.iter().any(|challenge| is_bearer(Some(challenge))) {
+            let origin = format!("{registry}/{repo}").into();
+            self.end_public(&Access { caller: ANONYMOUS_TOKEN, object: Object(Digest([0; 32])), origin }, ends).await;
+        }
+    }
+
+    /// Takes the refusal of an anonymous token.
+    async fn end_public(&self, access: &Access, ends: Ends) {
+        self.driver.auth_cache(|cache, now| ends.apply(cache, access, None, now));
+        if ends.is_repository() {
+            self.records.close(split_hash(&access.origin).0).await;
+        }
+    }
+
     pub(super) fn is_fresh(&self, access: &Access) -> bool {
         matches!(self.driver.auth_cache(|cache, now| cache.lookup(access, now)), Authorization::Fresh(_))
     }
@@ -157,7 +188,7 @@ impl Outages {
             let answer = this.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
-                    return Anonymous::Refused;
+                    return Anonymous::Refused(Ends::Content);
                 }
                 // The size of a blob may be a peer's claim.
                 let size = Some(size).filter(|_| context.manifest_types.is_some() || length(headers) == Some(size));
@@ -191,9 +222,9 @@ impl Outages {
             if is_due && (is_tag || *is_open) {
                 match Box::pin(probe).await {
                     Anonymous::Granted(_) => *is_open = true,
-                    Anonymous::Refused => {
+                    Anonymous::Refused(ends) => {
                         *is_open &= !is_tag;
-                        this.driver.auth_cache(|cache, _| cache.revoke(&access));
+                        this.end_public(&access, ends).await;
                         pause = Some(AFTER_REFUSAL);
                     }
                     Anonymous::Unknown => pause = Some(AFTER_FAILURE),

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::response::Response;
-use http::header::{AUTHORIZATION, LINK};
+use http::header::LINK;
 use http::{HeaderValue, Method, Uri};
 
+use super::Proxy;
 use super::logins::Logins;
 use super::request::RequestParser;
-use super::{CONTENT_DIGEST, Proxy};
 use crate::settings::canonical;
 use crate::upstream::REGISTRY;
 
@@ -48,27 +48,7 @@ impl Prefixed {
     pub(crate) async fn answer(self, mut request: Request, proxy: Arc<Proxy>, logins: &Logins) -> Response {
         *request.uri_mut() = self.uri;
         request.headers_mut().insert(REGISTRY, self.registry);
-        let mut logged_in = None;
-        // The proxy reports a request that does not parse, and the registry's answer to one without a token.
-        if let Ok(parsed) = proxy.parser.read(request.method(), request.uri(), request.headers())
-            && let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo())
-        {
-            let mut theirs = request.headers().get(AUTHORIZATION).cloned();
-            theirs.iter_mut().for_each(|value| value.set_sensitive(true));
-            match logins.log_in(registry, repo, request.uri().path(), theirs.as_ref()).await {
-                Ok(Some(token)) => {
-                    request.headers_mut().insert(AUTHORIZATION, token);
-                    logged_in = Some([registry, repo].map(str::to_owned));
-                }
-                Ok(None) => {}
-                Err(error) => tracing::debug!(%error, registry, repo, "no token for a registry in the path"),
-            }
-        }
-        let mut answer = proxy.clone().answer(request).await;
-        let digest = answer.headers().get(CONTENT_DIGEST).and_then(|digest| digest.to_str().ok());
-        if let Some(([registry, repo], digest)) = logged_in.zip(digest) {
-            proxy.naming.publish_if_public(&registry, &repo, digest);
-        }
+        let mut answer = logins.answer(request, &proxy).await;
         // The next page of a list.
         let next = answer.headers().get(LINK).and_then(|link| link.to_str().ok()?.strip_prefix("</v2/"));
         if let Some(next) = next.and_then(|rest| HeaderValue::try_from(format!("</v2/{}/{rest}", self.prefix)).ok()) {

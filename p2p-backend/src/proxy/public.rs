@@ -22,6 +22,7 @@ use crate::scope::Scopes;
 use crate::services::Services;
 use crate::settings::canonical;
 use crate::transfer::context::FetchContext;
+use crate::upstream::refusal::Ends;
 use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// The registry is asked again after this time.
@@ -108,9 +109,14 @@ impl PublicRecords {
         let uri = format!("{path}?ns={}", image.registry).parse().ok();
         let parsed = uri.and_then(|uri| self.parser.read(&Method::HEAD, &uri, &HeaderMap::new()).ok());
         let Some(registry) = parsed.and_then(|parsed| parsed.registry) else { return Some(false) };
-        let key = key_of(&format!("{registry}/{repo}"), &content.reference);
+        let origin = format!("{registry}/{repo}");
+        let key = key_of(&origin, &content.reference);
         let before = self.newest_record(key).await;
-        let is_same = |before: &&Document| before.head.object == Some(content.digest.0);
+        let closed = self.closed_at(&origin).await;
+        let is_same = |before: &&Document| {
+            before.head.object == Some(content.digest.0)
+                && (before.head.is_refusal || closed < Some(before.head.fetched))
+        };
         if let Some(before) =
             before.as_ref().filter(is_same).filter(|before| before.age().is_some_and(|age| age < RECHECK))
         {
@@ -123,7 +129,16 @@ impl PublicRecords {
             true => None,
             false => match self.ask_anonymously(&call, content).await {
                 Anonymous::Granted(headers) => Some(headers),
-                Anonymous::Refused => None,
+                // A firewall does not make a public image private.
+                Anonymous::Refused(Ends::Nothing) if before.as_ref().is_some_and(|it| !it.head.is_refusal) => {
+                    return None;
+                }
+                Anonymous::Refused(ends) => {
+                    if ends.is_repository() {
+                        self.close(&origin).await;
+                    }
+                    None
+                }
                 Anonymous::Unknown => return None,
             },
         };
@@ -178,7 +193,18 @@ impl PublicRecords {
 
     pub(super) async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
         let record = self.newest_record(key_of(origin, reference)).await?;
-        (!record.head.is_refusal && record.age()? < OFFLINE).then_some(record)
+        let is_open = !record.head.is_refusal && self.closed_at(origin).await < Some(record.head.fetched);
+        (is_open && record.age()? < OFFLINE).then_some(record)
+    }
+
+    /// Stops this node from using the records that a repository has so far: it has refused an anonymous caller.
+    pub(super) async fn close(&self, origin: &str) {
+        let head = Head { fetched: seconds_since_1970(), is_refusal: true, status: 403, ..Head::default() };
+        self.documents.keep(key_of(origin, ""), &Document { head, ..Document::default() }, None).await;
+    }
+
+    async fn closed_at(&self, origin: &str) -> Option<u64> {
+        Some(self.documents.get(key_of(origin, "")).await?.head.fetched)
     }
 
     /// Returns the size of a blob or manifest that is recorded as public.

@@ -12,17 +12,19 @@ use nydus_scheduler::port::{ReaderId, Verdict};
 use nydus_scheduler::{Access, Authorization, Event, MAX_READ_PIECES, Object};
 use tokio::sync::oneshot;
 
-use super::Driver;
 use super::context::{ENDLESS, FetchContext};
 use super::readers::{Held, LocalReader};
 use super::stopwatch::Stopwatch;
+use super::{Driver, DriverState};
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
 use crate::cache::narrow;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
+use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::tasks::abandoned;
 use crate::upstream::Call;
+use crate::upstream::refusal::Ends;
 
 /// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);
@@ -69,6 +71,30 @@ impl Drop for EarlyReader<'_> {
         } else {
             self.driver.unwant_when_left(self.id, std::mem::take(&mut self.claimed));
         }
+    }
+}
+
+impl Driver {
+    /// Reports the end of a request to the origin, and takes from its caller what the origin's `error` ends.
+    pub(super) fn feed_answer(
+        &self,
+        state: &mut DriverState,
+        context: &FetchContext,
+        error: Option<&Arc<UpstreamError>>,
+        event: Event,
+    ) {
+        let FetchContext { access, credential, .. } = context;
+        let is_registry = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
+        let Some(error) = error.filter(|_| is_registry) else { return self.feed_all(state, [event]) };
+        // A read whose caller has left is sent without its token.
+        let is_callers = access.caller.is_some() == credential.authorization.is_some();
+        let ends = if is_callers { Ends::of(error, credential.authorization.as_ref()) } else { Ends::Nothing };
+        let now = self.now();
+        ends.apply(state.scheduler.auth_cache(), access, None, now);
+        // The scheduler drops the grant at any refusal, so that it stops reading. It may still serve in an outage.
+        let spared = state.scheduler.auth_cache().copy(access, now);
+        self.feed_all(state, [event]);
+        spared.into_iter().for_each(|grant| state.scheduler.auth_cache().put_back(grant, now));
     }
 }
 
@@ -237,11 +263,11 @@ impl Authorizer {
                 Verdict::Granted
             }
             Err(error) => {
-                state.note_error(object, error);
+                state.note_error(&access, error);
                 if error.is_refusal() { Verdict::Denied } else { Verdict::Unknown }
             }
         };
-        self.driver.feed_all(&mut state, [Event::Checked { access, verdict }]);
+        self.driver.feed_answer(&mut state, context, probed.as_ref().err(), Event::Checked { access, verdict });
         probed
     }
 

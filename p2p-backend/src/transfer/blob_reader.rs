@@ -279,6 +279,7 @@ impl BlobReader {
             self.at = extent.end.min(self.end);
             if let Some(subscription) = self.held.get_mut(&piece)
                 && let Step::End(End::Failed(error)) = subscription.after(self.at - 1 - extent.start).await
+                && !(error.concerns_credential() && subscription.piece.group.key != self.context.key)
             {
                 return Err(error);
             }

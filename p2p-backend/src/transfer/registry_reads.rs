@@ -161,6 +161,7 @@ impl Transfer {
             );
         let mut state = self.driver.state();
         let id = self.request.reading;
+        let mut of_origin = None;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
             // Some servers limit concurrent requests with 403. If it is meant, the oldest read gets it too.
@@ -187,12 +188,13 @@ impl Transfer {
             if self.request.upstream == Upstream::Registry {
                 let error = Arc::new(error);
                 self.driver.expiries.note(&self.context.access, &error);
-                state.note_error(self.request.object, &error);
+                state.note_error(&self.context.access, &error);
+                of_origin = Some(error);
             }
             end
         });
         state.reads.remove(&id);
-        self.driver.feed_all(&mut state, [Event::ReadEnded { reading: id, end }]);
+        self.driver.feed_answer(&mut state, &self.context, of_origin.as_ref(), Event::ReadEnded { reading: id, end });
         state.release(Owner::Read(id));
         drop(state);
         if cannot_connect {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{Failure, IncomingId, OutgoingId, ReaderId, RegistryReadId};
-use nydus_scheduler::{Event, Object, Scheduler, Time};
+use nydus_scheduler::{Access, Event, Object, Scheduler, Time};
 
 use super::context::FetchContext;
 use super::inflight::{InflightPieces, Owner};
@@ -74,9 +74,16 @@ impl DriverState {
         self.readers.entry(id).and_modify(|reader| reader.decide(Ok(())));
     }
 
-    pub(super) fn note_error(&mut self, object: Object, error: &Arc<UpstreamError>) {
-        let readers = self.readers.values_mut().filter(|reader| reader.context.access.object == object);
-        readers.for_each(|reader| reader.error = Some(error.clone()));
+    /// Tells the readers of a blob why a request for `access` has failed. The refusal of one caller is no answer to another.
+    pub(super) fn note_error(&mut self, access: &Access, error: &Arc<UpstreamError>) {
+        for reader in self.readers.values_mut() {
+            let own = &reader.context.access;
+            // A public blob is read anonymously for every caller that has been admitted.
+            let is_asker = own == access || (reader.verdict.is_none() && own.by(None) == *access);
+            if own.object == access.object && (is_asker || !error.concerns_credential()) {
+                reader.error = Some(error.clone());
+            }
+        }
     }
 
     pub(super) fn fail(&mut self, id: ReaderId, pieces: &Pieces, why: Failure) {

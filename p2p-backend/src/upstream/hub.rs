@@ -13,8 +13,9 @@ pub(crate) mod tree;
 
 use std::time::Instant;
 
+use base64::Engine as _;
 use http::header::ETAG;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::{is_page, length};
 use nydus_scheduler::Object;
@@ -37,6 +38,8 @@ pub(crate) const NO_REPOSITORY: &str = "RepoNotFound";
 pub(crate) const GATED: &str = "GatedRepo";
 /// The query of a whole tree.
 pub(crate) const WHOLE: &str = "recursive=true&expand=false";
+/// The registries that take the tokens of huggingface.co.
+pub(super) const REGISTRIES: [&str; 3] = ["hf.co", "huggingface.co", "registry.hf.space"];
 
 /// What a node keeps in memory about a hub.
 #[derive(Default)]
@@ -44,6 +47,17 @@ pub(super) struct Memory {
     branches: branches::Statements,
     pages: listed::Pages,
     cdns: shortcut::Cdns,
+}
+
+/// Whether an `Authorization` holds a token of huggingface.co, by itself or as a password.
+pub(super) fn is_token(authorization: &HeaderValue) -> bool {
+    let Some((scheme, value)) = authorization.to_str().ok().and_then(|text| text.split_once(' ')) else { return false };
+    let password = || {
+        let account = base64::engine::general_purpose::STANDARD.decode(value.trim()).ok()?;
+        Some(String::from_utf8(account).ok()?.split_once(':')?.1.to_owned())
+    };
+    let secret = if scheme.eq_ignore_ascii_case("basic") { password() } else { Some(value.to_owned()) };
+    secret.is_some_and(|secret| secret.trim_start().starts_with("hf_"))
 }
 
 pub(crate) fn name(path: &str, query: Option<&str>) -> String {

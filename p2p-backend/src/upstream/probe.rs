@@ -10,13 +10,14 @@ use nydus_scheduler::port::Upstream;
 
 use super::consent::{Consent, is_message};
 use super::link::Link;
+use super::refusal::Ends;
 use super::{Call, Upstreams};
 use crate::origin::error::UpstreamError;
 
 /// The registry's answer to a caller without an account.
 pub(crate) enum Anonymous {
     Granted(HeaderMap),
-    Refused,
+    Refused(Ends),
     /// The registry or its token service failed.
     Unknown,
 }
@@ -25,9 +26,9 @@ impl Anonymous {
     fn of(answer: Result<Option<HeaderMap>, RegistryError>, path: &str) -> Self {
         match answer.inspect_err(|error| tracing::debug!(%error, path, "not readable with an anonymous token")) {
             Ok(Some(headers)) => Self::Granted(headers),
-            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused,
+            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused(Ends::Content),
             Err(error) if error.is_transient() => Self::Unknown,
-            Err(_) => Self::Refused,
+            Err(error) => Self::Refused(Ends::of_login(&error)),
         }
     }
 }
@@ -43,14 +44,20 @@ impl Probe<'_> {
     pub(crate) async fn head_anonymously(self, call: &Call<'_>) -> Anonymous {
         let Some(link) = &self.upstreams.links.get(Upstream::Registry, call.registry).ok().filter(|link| !link.lends)
         else {
-            return Anonymous::Refused;
+            return Anonymous::Refused(Ends::Content);
         };
         let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
         let answer = async {
             // Only its headers tell what a tag names.
             if !call.path.contains("/sha256:") {
                 let registry = self.upstreams.registry(Upstream::Registry, link);
-                let answer = registry.at_hosts(&head, |host, call| async move { host.read(&call).await }).await?;
+                let mut answer = registry.at_hosts(&head, |host, call| async move { host.read(&call).await }).await;
+                // Only a body tells the registry's 403 from a firewall's.
+                if matches!(&answer, Err(RegistryError::Refused(it)) if it.status == StatusCode::FORBIDDEN) {
+                    let get = Call { method: Method::GET, ..head.clone() };
+                    answer = registry.at_hosts(&get, |host, call| async move { host.read(&call).await }).await;
+                }
+                let answer = answer?;
                 return Ok(
                     (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
                 );
@@ -63,7 +70,9 @@ impl Probe<'_> {
 
     /// The same for a manifest, which the registry must deliver with these bytes.
     pub(crate) async fn get_anonymously(self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
-        let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else { return Anonymous::Refused };
+        let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else {
+            return Anonymous::Refused(Ends::Content);
+        };
         let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
         let answer = async {
             let registry = self.upstreams.registry(Upstream::Registry, link);

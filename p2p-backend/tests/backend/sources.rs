@@ -13,6 +13,7 @@ mod proxy_rules;
 mod rate_limits;
 mod real;
 mod resumes;
+mod tenants;
 
 use std::net::Ipv4Addr;
 

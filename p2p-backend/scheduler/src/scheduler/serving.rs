@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::leasing::lessor_depth;
+use crate::access::Access;
 use crate::context::Timer;
 use crate::download::{Accepts, RegistryRead, Source};
 use crate::grid::{Mask, Object, PIECE, Pieces};
@@ -120,6 +121,11 @@ impl Scheduler {
         let blob = self.catalog.get(request.scope.object);
         if let (Some(size), None, Some(grant)) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
             && grant.size.is_none_or(|granted| granted == size)
+            && !self.auth.is_refused(&Access {
+                caller: None,
+                object: request.scope.object,
+                origin: grant.origin.clone(),
+            })
             && request.unauthorized.take_if(|asked| *asked == grant.origin && grant.until > self.cx.now).is_some()
         {
             let lasts = u32::try_from(grant.until.since(self.cx.now).as_secs()).unwrap_or(u32::MAX);

@@ -181,6 +181,10 @@ impl Scheduler {
             None => self.accept_size(object, SizeClaim { bytes, by: Some(scope.peer) }),
         }
         let (now, access) = (self.cx.now, Access { caller: None, object, origin });
+        // The peer may not have heard yet that the repository is private now.
+        if self.auth.is_refused(&access) {
+            return self.checks.run_deferred(&mut self.cx, object, true);
+        }
         self.checks.note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
         self.auth.grant_for(&access, self.catalog.get(object).size.confirmed(), lasts, now);
         self.answer_readers(&access, Verdict::Granted);

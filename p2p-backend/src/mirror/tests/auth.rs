@@ -187,10 +187,55 @@ async fn mark_identifies_tokenless_caller_during_outage() {
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", None).await, (200, true));
     // The registry is back, and denies the access.
-    origin.set(Mode::Status(403));
+    origin.set(Mode::StatusWithBody(403, DENIED));
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (403, false));
     origin.set(Mode::Status(503));
     assert_eq!(get(&node, "ann", None).await, (503, false));
+}
+
+const DENIED: &str = r#"{"errors": [{"code": "DENIED"}]}"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_ends_one_caller_in_one_repository() {
+    let origin = MockRegistry::start();
+    let kept = [origin.blob("a", b"layer"), origin.blob("b", b"layer")];
+    let [unread, manifest] = [origin.blob("a", b"unread"), origin.manifest("a", "1", "{}")];
+    ["a", "b"].iter().for_each(|repo| ["Bearer ann", "Bearer bob"].iter().for_each(|it| origin.also(repo, it)));
+    // What is left to the token, and to its credential.
+    for (refusal, left) in [
+        (Mode::Status(401), [503, 200]),
+        (Mode::StatusWithBody(403, DENIED), [503, 503]),
+        (Mode::StatusWithBody(403, "<html>Blocked</html>"), [200, 200]),
+        (Mode::Status(404), [200, 200]),
+    ] {
+        for refused in [&unread, &manifest, "/v2/a/manifests/1"] {
+            let dir = tempfile::tempdir().unwrap();
+            let get = async |node: &Node, path: &str, mark: &str, token: &str| {
+                send(node.get(path).header("X-Shoal-Caller", mark).bearer_auth(token)).await.0
+            };
+            origin.set(Mode::Plain);
+            let node = Node::start(dir.path(), &origin, "").await;
+            for (path, caller) in [(&kept[0], "ann"), (&kept[1], "ann"), (&kept[0], "bob")] {
+                assert_eq!(get(&node, path, caller, caller).await, 200);
+            }
+            node.stop().await;
+            let node = Node::start(dir.path(), &origin, "").await;
+            origin.set(refusal.clone());
+            assert!([401, 403, 404].contains(&get(&node, refused, "ann", "ann").await));
+            if matches!(refusal, Mode::StatusWithBody(_, body) if body != DENIED) {
+                assert_eq!(get(&node, &kept[0], "ann", "ann").await, 403);
+            }
+            node.stop().await;
+            origin.set(Mode::Status(503));
+            let node = Node::start(dir.path(), &origin, "").await;
+            let found = [get(&node, &kept[0], "none", "ann").await, get(&node, &kept[0], "ann", "new").await];
+            assert_eq!(found, left, "{refusal:?} for {refused}");
+            assert_eq!(
+                [get(&node, &kept[1], "none", "ann").await, get(&node, &kept[0], "none", "bob").await],
+                [200; 2]
+            );
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -57,16 +57,16 @@ async fn newer_answer_replaces_fallback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_authorized_404_deletes_fallback() {
+async fn tag_that_is_hidden_from_one_caller_stays_for_others() {
     let (_dir, origin, node) = start("").await;
     for token in ["ann", "bob"] {
         pull(&node, Some(token)).await.unwrap();
     }
-    for (refused, fallback) in [("stranger", Ok("old".to_owned())), ("bob", Err(502))] {
+    for refused in ["stranger", "bob"] {
         origin.set(Mode::Status(404));
         assert_eq!(pull(&node, Some(refused)).await, Err(404));
         origin.set(Mode::Status(503));
-        assert_eq!(pull(&node, Some("ann")).await, fallback);
+        assert_eq!((pull(&node, Some("ann")).await, pull(&node, Some(refused)).await), (Ok("old".into()), Err(502)));
     }
 }
 
@@ -152,9 +152,6 @@ async fn anonymous_grants_survive_outage_for_all() {
     }
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
     assert_eq!(send(node.get(&layer)).await.0, 401, "while the registry answers, it decides");
-    origin.only("a", "Bearer ann");
-    assert_eq!(send(node.get(&private).bearer_auth("ann")).await.0, 200);
-    probed(&origin, 4).await;
     for outage in [429, 503] {
         origin.set(Mode::Status(outage));
         for token in [None, Some("new")] {
@@ -164,4 +161,16 @@ async fn anonymous_grants_survive_outage_for_all() {
             assert_eq!(get(&private).await.0, outage);
         }
     }
+    // The repository becomes private.
+    origin.set(Mode::Plain);
+    origin.only("a", "Bearer ann");
+    // An outage may cut a probe short, and the next read repeats it.
+    let is_ended = async || {
+        origin.set(Mode::Status(503));
+        let status = send(node.get(&layer).bearer_auth("new")).await.0;
+        origin.set(Mode::Plain);
+        assert_eq!(send(node.get(&private).bearer_auth("ann")).await.0, 200);
+        status == 503
+    };
+    wait::until_async("the end of the anonymous grants", is_ended).await.unwrap();
 }

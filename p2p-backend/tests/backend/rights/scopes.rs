@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering::SeqCst;
 
 use nix::sys::signal::Signal;
-use nydus_test_support::registry::digest;
+use nydus_test_support::registry::{MockRegistry, Mode, digest};
 use serde_json::{Value, json};
 
 use super::origins::{DIGEST, LAYER, MANIFEST, OWNER, Origin, Origins};
@@ -117,4 +117,26 @@ async fn records_for_outages_open_nothing_private() {
     }
     origins.is_down.store(true, SeqCst);
     super::assert_no_leak(&node, "with records");
+}
+
+#[test]
+fn records_end_with_the_repository_and_not_with_a_caller() {
+    let registry = MockRegistry::start();
+    let manifest = std::str::from_utf8(&MANIFEST).unwrap();
+    let path = registry.manifest("a", "1", manifest);
+    let mut node = Node::start(&registry.host, 7, &[]);
+    let image = json!({"registry": registry.host, "repository": "a", "tag": "1", "manifests": [manifest], "blobs": []});
+    assert_eq!(control(&node, "POST /store/images", &image), true);
+    registry.only("a", "Basic owner");
+    registry.ask_for_password();
+    for (mode, caller, in_outage) in
+        [(Mode::Plain, "Authorization: Basic wrong\r\n", 200), (Mode::Status(403), "", 200), (Mode::Plain, "", 502)]
+    {
+        registry.set(mode);
+        assert!([401, 403].contains(&ask(&node.listen, "GET", "/v2/a/manifests/other", caller).unwrap().0));
+        registry.set(Mode::Down);
+        node.kill(Signal::SIGTERM);
+        node.run();
+        assert_eq!(node.get(&path).0, in_outage, "{caller:?}");
+    }
 }

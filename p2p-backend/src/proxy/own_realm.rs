@@ -1,0 +1,77 @@
+//! The token service of a mirror whose address stands both for a default registry and for the images of a hub.
+//!
+//! A client sends its login for that address to the realm of any challenge, so the default registry's would get a hub's token. This
+//! realm hands the login back as the token, and the mirror decides for each request where it may go.
+
+use axum::Json;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST, WWW_AUTHENTICATE};
+use http::uri::Authority;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use serde_json::json;
+
+use super::ping;
+use crate::upstream::REGISTRY;
+
+/// No repository begins with `_`.
+const ROUTE: &str = "/v2/_login";
+/// Begins a token. The rest is `USER:PASSWORD` in base64, or nothing.
+const PREFIX: &str = "shoal-login.";
+
+/// Replaces a token of this realm with the login that it holds. Returns whether the request had one.
+pub(crate) fn take_login(headers: &mut HeaderMap) -> bool {
+    let token = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let Some(account) = token.and_then(|token| token.strip_prefix(PREFIX)) else { return false };
+    let login = HeaderValue::try_from(format!("Basic {account}")).ok().filter(|_| !account.is_empty());
+    headers.remove(AUTHORIZATION);
+    headers.extend(login.map(|login| (AUTHORIZATION, login)));
+    true
+}
+
+/// The realm as one request reaches it.
+#[derive(Debug)]
+pub(crate) struct OwnRealm {
+    challenge: HeaderValue,
+}
+
+impl OwnRealm {
+    /// None if the request names its registry. `has_login` if it has brought a token of this realm.
+    pub(crate) fn of(request: &Request, has_login: bool) -> Option<Self> {
+        let query = request.uri().query().unwrap_or_default().as_bytes();
+        if request.headers().contains_key(REGISTRY) || url::form_urlencoded::parse(query).any(|(key, _)| key == "ns") {
+            return None;
+        }
+        let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+        let host: Authority = request.uri().authority().cloned().or_else(|| text(HOST.as_str())?.parse().ok())?;
+        let scheme = if text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+        // containerd tries again only if the challenge names an error.
+        let error = if has_login { ",error=\"invalid_token\"" } else { "" };
+        let challenge = format!("Bearer realm=\"{scheme}://{host}{ROUTE}\",service=\"nydus-p2p\"{error}");
+        Some(Self { challenge: challenge.parse().ok()? })
+    }
+
+    /// Answers the requests of a login, of which no registry hears. None for any other request.
+    pub(crate) fn answer(request: &Request, has_login: bool) -> Option<Response> {
+        Some(match request.uri().path() {
+            "/v2" | "/v2/" if has_login => ping(),
+            "/v2" | "/v2/" => StatusCode::UNAUTHORIZED.into_response(),
+            ROUTE if request.method() == Method::GET => {
+                let login = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+                let account = login.and_then(|login| login.strip_prefix("Basic ")).unwrap_or_default();
+                let token = json!({"token": format!("{PREFIX}{account}"), "expires_in": 3600});
+                ([(CACHE_CONTROL, "no-store")], Json(token)).into_response()
+            }
+            // Clients then ask with GET.
+            ROUTE => StatusCode::NOT_FOUND.into_response(),
+            _ => return None,
+        })
+    }
+
+    /// Puts its challenge in the place of the registry's.
+    pub(crate) fn challenge(self, answer: &mut Response) {
+        if answer.status() == StatusCode::UNAUTHORIZED {
+            answer.headers_mut().insert(WWW_AUTHENTICATE, self.challenge);
+        }
+    }
+}
