@@ -1,6 +1,7 @@
 //! The gRPC and HTTP services, and their sockets.
 
 pub mod authority;
+pub(crate) mod events;
 pub mod grpc;
 pub mod image_service;
 pub(crate) mod image_sizes;

@@ -5,3 +5,4 @@ pub mod keychain;
 mod lookups;
 pub mod providers;
 pub(crate) mod search;
+mod secrets;

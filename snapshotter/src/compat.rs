@@ -47,15 +47,12 @@ pub mod estargz {
 /// See [`crate::snapshots::mounts`].
 #[deprecated = "moved to `snapshots::mounts`"]
 pub mod mounts {
-    use crate::daemons::Lower;
     use crate::layout::Layout;
     pub use crate::snapshots::mounts::*;
 
     /// Returns the mounts of `subject` on `chain`.
     pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-        let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
-        let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
-        on(subject, &chain.local, image.as_ref(), layout, overlay)
+        crate::snapshots::mounts::of(subject, chain, layout, overlay)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::api::server::SocketOwner;
 use crate::cli::Cli;
 use crate::daemons::{Mode, Recovery};
 use crate::layout::{Layout, fits_socket};
+pub use crate::processes::find_program;
 use crate::snapshots::plain;
 use crate::{hosts, kubernetes};
 
@@ -174,6 +175,13 @@ impl Settings {
     #[doc(hidden)]
     pub fn lazy_plain_images(&self) -> (bool, bool) {
         (self.plain.cluster_index, self.plain.index_detect)
+    }
+
+    /// Returns what says whether a plain image would be lazy with these settings.
+    #[doc(hidden)]
+    pub fn forecaster(&self) -> plain::Forecaster {
+        let layout = Layout::new(&self.config.root);
+        plain::Forecaster { options: self.plain.clone(), layout, mirror: self.mirror.clone() }
     }
 
     /// Like [`Config::load`].
@@ -429,21 +437,6 @@ fn helper_name(path: &Path) -> Result<String, ConfigError> {
 
 fn value(key: impl Into<String>, why: impl Into<String>) -> ConfigError {
     ConfigError::Value { key: key.into(), why: why.into() }
-}
-
-/// Finds a program: at `name` if that is a path, otherwise next to the executable `own`, then in the directories of `search`.
-pub fn find_program(name: &Path, own: Option<&Path>, search: Option<&std::ffi::OsStr>) -> Option<PathBuf> {
-    if name.components().count() > 1 {
-        return is_program(name).then(|| name.to_path_buf());
-    }
-    let beside = own.and_then(Path::parent).map(|directory| directory.join(name));
-    let on_path = search.map(std::env::split_paths).into_iter().flatten().map(|directory| directory.join(name));
-    beside.into_iter().chain(on_path).find(|path| is_program(path))
-}
-
-fn is_program(path: &Path) -> bool {
-    use std::os::unix::fs::PermissionsExt;
-    path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
 
 use crate::blocking;
-use crate::daemons::template;
+use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -175,10 +175,10 @@ impl Watcher {
         }
         if is_outdated || !state.is_saved {
             let saved = Saved { hosts: state.survey.hosts.clone(), cri: state.cri.clone() };
-            let written = template::write(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
+            let written = layout::replace_file(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
             state.is_saved = written.is_ok();
             if let (Err(error), true) = (written, is_outdated) {
-                tracing::warn!(%error, "lazy reads follow hosts.toml once this file can be written; retrying");
+                tracing::warn!(file = %self.file.display(), %error, "lazy reads follow hosts.toml once this file can be written; retrying");
             }
         }
         is_outdated

@@ -1,12 +1,19 @@
 //! Optional use of the Kubernetes API: pull Secrets in, Events out. Nothing waits for it.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Api, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
+use nydus_host::text;
 
-pub(crate) mod events;
-pub(crate) mod secrets;
+const API_TIMEOUT: Duration = Duration::from_secs(10);
+/// Characters of a message; the API accepts 1 KiB.
+const MAX_MESSAGE: usize = 900;
 
 /// What the snapshotter does with the API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,7 +25,7 @@ pub(crate) struct Settings {
 }
 
 /// Reads the kubeconfig anew, so that a replaced token applies. Opens no connection.
-async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {
+pub(crate) async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {
     let file = Kubeconfig::read_from(kubeconfig).map_err(|error| match error {
         KubeconfigError::ReadConfig(error, _) => anyhow::anyhow!("cannot read {}: {error}", kubeconfig.display()),
         // The parser's message may quote the token.
@@ -28,4 +35,33 @@ async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {
     // HTTPS_PROXY is meant for registries.
     config.proxy_url = None;
     Ok(Client::try_from(config)?)
+}
+
+/// Creates a Warning on the Node.
+pub(crate) async fn create_event(kubeconfig: &Path, node: &str, reason: &str, message: &str) -> anyhow::Result<()> {
+    let now = Some(Time(Timestamp::now()));
+    let named = |text: &str| Some(text.to_owned());
+    let event = Event {
+        metadata: ObjectMeta { generate_name: Some(format!("{node}.")), ..ObjectMeta::default() },
+        // kubelet too uses the name as UID, and `kubectl describe node` looks for it.
+        involved_object: ObjectReference {
+            kind: named("Node"),
+            name: named(node),
+            uid: named(node),
+            ..ObjectReference::default()
+        },
+        type_: named("Warning"),
+        reason: named(reason),
+        message: Some(text::printable(message).chars().take(MAX_MESSAGE).collect()),
+        source: Some(EventSource { component: named("nydus-snapshotter"), host: named(node) }),
+        count: Some(1),
+        first_timestamp: now.clone(),
+        last_timestamp: now,
+        ..Event::default()
+    };
+    let create = async {
+        Api::namespaced(client(kubeconfig).await?, "default").create(&PostParams::default(), &event).await?;
+        Ok(())
+    };
+    tokio::time::timeout(API_TIMEOUT, create).await?
 }

@@ -214,6 +214,16 @@ pub(crate) fn toc_digest(labels: &Labels) -> Option<Digest> {
     hex_of(labels.get(TOC_DIGEST)?)?.parse().ok()
 }
 
+/// Parses the label that overrides `complete_after`; the error is its text.
+pub(crate) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
+    labels.get(COMPLETE_AFTER).map(|value| parse_complete_after(value))
+}
+
+pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
+    let value = value.trim();
+    if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) }
+}
+
 /// Returns the hex part of a SHA-256 digest.
 pub(crate) fn hex_of(digest: &str) -> Option<String> {
     let hex = digest.strip_prefix("sha256:")?;

@@ -27,11 +27,13 @@
 //!
 //! `snapshots/` contains no mounts, because it is mounted as a whole in `ids/`.
 
-use std::io;
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nydus_host::mounts::is_mounted;
-use nydus_host::private;
+use nydus_host::{input, private};
 use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 
@@ -225,6 +227,21 @@ impl Layout {
 /// Whether a unix socket can be bound at `path`.
 pub fn fits_socket(path: &Path) -> bool {
     path.as_os_str().len() <= SOCKET_PATH_LIMIT
+}
+
+/// Gives a JSON file this text in one step. Only its owner can read it.
+pub(crate) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    // A remount needs no disk space then.
+    if input::read_text(path, input::MAX_CONFIG).is_ok_and(|present| present == text) {
+        return Ok(());
+    }
+    let directory = path.parent().expect("the path has a parent");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    // The rename is atomic: a kill leaves the old file or the new one.
+    let fresh = path.with_extension("json.new");
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+    file.write_all(text.as_bytes())?;
+    fs::rename(&fresh, path)
 }
 
 #[cfg(test)]

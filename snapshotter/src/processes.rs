@@ -1,4 +1,4 @@
-//! What `/proc` says about the node's other programs.
+//! The node's other programs: where they are, and what `/proc` says about them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -37,4 +37,18 @@ pub fn is_started_by_root(pid: i32) -> io::Result<bool> {
 pub(crate) fn has_same_root(pid: i32) -> io::Result<bool> {
     let identity = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     Ok(identity(&format!("/proc/{pid}/root"))? == identity("/")?)
+}
+
+/// Finds a program: at `name` if that is a path, otherwise next to the executable `own`, then in the directories of `search`.
+pub fn find_program(name: &Path, own: Option<&Path>, search: Option<&std::ffi::OsStr>) -> Option<PathBuf> {
+    if name.components().count() > 1 {
+        return is_program(name).then(|| name.to_path_buf());
+    }
+    let beside = own.and_then(Path::parent).map(|directory| directory.join(name));
+    let on_path = search.map(std::env::split_paths).into_iter().flatten().map(|directory| directory.join(name));
+    beside.into_iter().chain(on_path).find(|path| is_program(path))
+}
+
+fn is_program(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0)
 }

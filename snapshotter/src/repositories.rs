@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
@@ -25,6 +24,7 @@ use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels;
 use crate::meta::{Kind, Location, Meta, Record, Repository, Sharers};
+use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
 pub(crate) use listing::{Listed, ScannedImage, Unlisted};
@@ -410,11 +410,6 @@ async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {
     }
 }
 
-/// Returns `registry/repository`.
-pub(crate) fn name_of(image: &Reference) -> String {
-    format!("{}/{}", image.registry(), image.repository())
-}
-
 /// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
 pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
     record.labels.get(labels::TARGET).map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
@@ -444,14 +439,6 @@ pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<Str
     let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
     let label = labels.get(&format!("{PULLED_FROM}{}", host.trim_matches(['[', ']'])));
     label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
-}
-
-/// Turns diff IDs into chain IDs, as the OCI image specification defines them.
-pub(crate) fn chain(mut ids: Vec<String>) -> Vec<String> {
-    for at in 1..ids.len() {
-        ids[at] = format!("sha256:{}", Algorithm::Sha256.digest(format!("{} {}", ids[at - 1], ids[at]).as_bytes()));
-    }
-    ids
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
 
 use crate::api::authority::Connection;
+use crate::api::events;
 use crate::api::grpc::Service;
 use crate::api::image_service::ImageService;
 use crate::api::image_sizes::ImageSizes;
@@ -25,7 +26,6 @@ use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
 use crate::hosts::Watcher;
-use crate::kubernetes::events;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;

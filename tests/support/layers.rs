@@ -8,6 +8,15 @@ pub fn modules(dir: &Path) -> Vec<String> {
     names.filter_map(|name| Some(name.to_str()?.strip_suffix(".rs")?.to_owned())).collect()
 }
 
+/// Panics unless each module in `src` is in one of the `layers`, the lowest first, and imports only from lower ones.
+pub fn assert_layers(src: &Path, layers: &[&[&str]]) {
+    for module in modules(src).iter().filter(|module| !["lib", "main"].contains(&module.as_str())) {
+        let layer = layers.iter().position(|layer| layer.contains(&module.as_str()));
+        let layer = layer.unwrap_or_else(|| panic!("`{module}` is in no layer"));
+        assert_imports(src, module, &layers[..layer].concat());
+    }
+}
+
 /// Panics if the module `layer` in `src` imports anything but itself and the `allowed` ones.
 pub fn assert_imports(src: &Path, layer: &str, allowed: &[&str]) {
     for module in imports(&src.join(layer), 1) {

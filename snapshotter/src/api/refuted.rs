@@ -11,7 +11,7 @@ use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, S
 use super::images;
 use super::system_api::Sources;
 use crate::blocking;
-use crate::kubernetes::events;
+use crate::kubernetes;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RESPONSE: usize = 1 << 20;
@@ -39,7 +39,7 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
                 "{image} was made from a peer's false checksums; remove it, and stop its {count} containers: {}",
                 named.join(", ")
             );
-            if let Err(error) = events::create(kubeconfig, node, "ImageRefuted", &message).await {
+            if let Err(error) = kubernetes::create_event(kubeconfig, node, "ImageRefuted", &message).await {
                 tracing::warn!(error = text::report(&*error), "cannot create an Event");
             }
         }

@@ -13,7 +13,7 @@ use nydus_registry::registry::Reference;
 use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, ask_docker, lookup_with_timeout};
 use crate::auth::lookups::{Lookup, Lookups, Outlook};
 use crate::auth::providers::{Providers, Unrenewable};
-use crate::kubernetes::secrets::Secrets;
+use crate::auth::secrets::Secrets;
 use crate::labels::PullSecret;
 
 /// The latest secret of each repository and user, kubelet's credential providers, and the watched Secrets. Cheap to clone.

@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
 use crate::auth::lookups::{Answer, Outlook};
-use crate::kubernetes::secrets;
+use crate::auth::secrets;
 use config::{Configuration, Provider, Variable};
 use environment::Environment;
 

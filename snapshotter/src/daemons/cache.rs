@@ -12,8 +12,9 @@ use nydus_host::space::Limits;
 use nydusd::api::cache::{CacheChange, FullCacheReport};
 use nydusd::api::client::{Client, ClientError};
 
-use super::{Daemon, Daemons, Inner, Owner, template};
+use super::{Daemon, Daemons, Inner, Owner};
 use crate::auth::providers::Unrenewable;
+use crate::labels;
 use crate::status::SnapshotError;
 
 /// An image takes at most 70 bytes, and nydusd accepts 51,200.
@@ -94,14 +95,14 @@ impl Inner {
 
     /// Follows the current template, which a mounted image may not have. Blocks.
     fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
-        let labelled = self.meta.by_id(image)?.and_then(|record| template::complete_after(&record.labels)?.ok());
+        let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
         let default = labelled.unwrap_or(self.template.extensions().complete_after);
-        let labels = self.meta.sharers(image)?.complete_after;
+        let times = self.meta.sharers(image)?.complete_after;
         let time = |label: &Option<String>| {
-            label.as_deref().and_then(|text| template::parse_complete_after(text).ok()).unwrap_or(default)
+            label.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(default)
         };
         // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
-        Ok(if labels.is_empty() { default } else { labels.iter().filter_map(time).min() })
+        Ok(if times.is_empty() { default } else { times.iter().filter_map(time).min() })
     }
 
     /// Notes that a daemon serves an image, and reports its containers.

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use super::Inner;
 use crate::labels::{self, Content};
 use crate::meta::{LayerBlob, Record};
-use crate::repositories::name_of;
+use crate::names::name_of;
 use crate::status::SnapshotError;
 
 /// By repository; `None` is containerd's content store.

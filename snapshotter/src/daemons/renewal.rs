@@ -15,7 +15,7 @@ use crate::auth::search::{Backoff, Search};
 use crate::daemons::template;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
-use crate::repositories::name_of;
+use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
 /// The outcome of a search, which nydusd does not know yet.

@@ -26,7 +26,8 @@ use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record, Repository};
-use crate::repositories::{Repositories, name_of};
+use crate::names::name_of;
+use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
 type Result<T, E = SnapshotError> = std::result::Result<T, E>;

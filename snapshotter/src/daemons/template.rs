@@ -2,14 +2,11 @@
 //!
 //! Only the fields that depend on the image, such as registry and repository, are filled in. All others reach nydusd unchanged.
 
-use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_host::input;
 use nydus_registry::registry::{Reference, host_of};
 use nydus_registry::{BackendKind, Credential};
 use nydusd::config::{ConfigError, Dialect, Template};
@@ -18,6 +15,7 @@ use serde_json::{Value, json};
 use crate::auth::credentials::{self, ResolvedCredential};
 use crate::auth::keychain::Keychain;
 use crate::labels::{self, Labels, PullSecret};
+use crate::layout;
 
 /// Names the target registry in a request to a mirror.
 pub(crate) const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
@@ -66,16 +64,6 @@ pub struct ImageConfig {
     pub image: Option<String>,
 }
 
-/// Parses the label that overrides `complete_after`; the error is its text.
-pub(super) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
-    labels.get(labels::COMPLETE_AFTER).map(|value| parse_complete_after(value))
-}
-
-pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
-    let value = value.trim();
-    if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) }
-}
-
 /// Fills in `template` for the bootstrap snapshot `image`.
 ///
 /// If the pull has no credential, that of `earlier`, the file of a previous mount, is used: kubelet does not pull again after a reboot, and
@@ -97,7 +85,7 @@ pub fn fill(
     template.set_work_dir(work_dir);
     // nydusd's default would fetch whole images; the tools that write templates rely on this override.
     template.default_prefetch_all(false);
-    match complete_after(labels) {
+    match labels::complete_after(labels) {
         None => {}
         Some(Ok(seconds)) => template.set_complete_after(seconds),
         Some(Err(value)) => {
@@ -229,23 +217,12 @@ pub fn credential(template: &Template) -> Option<ResolvedCredential> {
 
 /// Writes a configuration file that only its owner can read.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
-    let failed = |source| ConfigureError::Io { path: path.to_path_buf(), source };
-    // A remount needs no disk space then.
-    if input::read_text(path, input::MAX_CONFIG).is_ok_and(|present| present == text) {
-        return Ok(());
-    }
-    let directory = path.parent().expect("the path has a parent");
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
-    // The rename is atomic: a kill leaves the old file or the new one.
-    let fresh = path.with_extension("json.new");
-    let mut file =
-        fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh).map_err(failed)?;
-    file.write_all(text.as_bytes()).map_err(failed)?;
-    fs::rename(&fresh, path).map_err(failed)
+    layout::replace_file(path, text).map_err(|source| ConfigureError::Io { path: path.to_path_buf(), source })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -8,9 +8,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{ScanError, chain, name_of};
+use super::ScanError;
 use crate::containerd::{Containerd, Target};
 use crate::labels::{self, Content};
+use crate::names::{chain, name_of};
 
 /// The limit of indexes and manifests that are read for one image.
 const MAX_DOCUMENTS: usize = 256;

@@ -8,8 +8,9 @@ use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions, name_of};
+use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions};
 use crate::containerd::{Image, Target};
+use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
 /// How long a container waits for a listing that makes no progress.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::descriptions::COMPLETE_AFTER;
-use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, name_of, was_pulled};
+use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, was_pulled};
 use crate::containerd::Containerd;
-use crate::daemons::template::parse_complete_after;
+use crate::labels::parse_complete_after;
 use crate::meta::{LayerBlob, Sharers};
+use crate::names::name_of;
 
 impl Repositories {
     pub(super) async fn record_sharers(

@@ -28,7 +28,8 @@ use crate::daemons::bootstrap::{self, Holds};
 use crate::labels::{self, Content};
 use crate::layout::Layout;
 use crate::meta::Record;
-use crate::repositories::{Description, Listed, ScannedImage, Unlisted, chain, chain_id, name_of};
+use crate::names::{chain, name_of};
+use crate::repositories::{Description, Listed, ScannedImage, Unlisted, chain_id};
 use crate::status::SnapshotError;
 
 /// Images in one part of a message.

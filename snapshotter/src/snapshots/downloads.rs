@@ -30,7 +30,8 @@ use crate::daemons::bootstrap;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Kind, Record};
-use crate::repositories::{Description, ScannedImage, chain_id, name_of};
+use crate::names::full_name;
+use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 
@@ -199,11 +200,6 @@ impl Inner {
 
 fn cri_name(image: &ScannedImage) -> Option<Reference> {
     image.name.parse().ok().filter(|_| image.target.namespace == CRI_NAMESPACE)
-}
-
-/// As for containerd, a tag beside a digest does not count.
-fn full_name(image: &Reference) -> String {
-    format!("{} {}", name_of(image), image.target())
 }
 
 /// Returns what the downloaded blobs of a snapshot take. Blocks.

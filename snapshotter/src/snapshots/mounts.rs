@@ -99,6 +99,13 @@ pub(crate) fn on(
     vec![Mount { kind: "overlay", source: "overlay".to_owned(), options }]
 }
 
+/// Returns the mounts of `subject` on `chain`, whose image is taken to be on FUSE.
+pub(crate) fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+    let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
+    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
+    on(subject, &chain.local, image.as_ref(), layout, overlay)
+}
+
 /// Adds overlayfs's `mount_options` to the overlays, in place of the snapshotter's own values for the same options.
 pub(super) fn add_options(mounts: &mut [Mount], mut configured: Vec<String>, is_lazy: bool) {
     /// These rest on the file handles and inode numbers of the lower directory, which change when a lazy image is mounted again.
@@ -127,11 +134,6 @@ fn text(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-        #[expect(deprecated, reason = "it builds the lower directory without a daemon")]
-        crate::mounts::of(subject, chain, layout, overlay)
-    }
 
     const KERNEL: Overlay = Overlay { index_off: true, userxattr: false };
 

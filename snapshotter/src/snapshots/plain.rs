@@ -54,7 +54,7 @@ use crate::meta::{Meta, Record};
 pub(super) use check::Verdict;
 use manifest::Pulled;
 use mirror::Mirror;
-pub use reason::{NotLazy, forecast};
+pub use reason::{Forecaster, NotLazy};
 pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.

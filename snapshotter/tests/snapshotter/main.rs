@@ -9,6 +9,7 @@ mod full_disk;
 mod golden;
 mod images;
 mod kubernetes;
+mod layers;
 mod nerdctl;
 #[path = "../../../tests/harness/procfs.rs"]
 mod procfs;

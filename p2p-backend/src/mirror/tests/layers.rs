@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nydus_test_support::layers::{assert_imports, modules};
+use nydus_test_support::layers::assert_layers;
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
@@ -25,10 +25,5 @@ const LAYERS: &[&[&str]] = &[
 
 #[test]
 fn layers_import_only_lower_ones() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for module in modules(&src).iter().filter(|module| !["lib", "main"].contains(&module.as_str())) {
-        let layer = LAYERS.iter().position(|layer| layer.contains(&module.as_str()));
-        let layer = layer.unwrap_or_else(|| panic!("`{module}` is in no layer"));
-        assert_imports(&src, module, &LAYERS[..layer].concat());
-    }
+    assert_layers(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), LAYERS);
 }

@@ -12,7 +12,8 @@ use nydus_registry::registry::Reference;
 
 use super::Unproved;
 use crate::labels::{self, Content, Layer};
-use crate::repositories::{ScannedImage, name_of};
+use crate::names::name_of;
+use crate::repositories::ScannedImage;
 use crate::snapshots::{Inner, Result, Snapshots};
 use crate::status::SnapshotError;
 

@@ -14,8 +14,9 @@ use nydus_host::private;
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 
-use super::{cri_name, full_name};
+use super::cri_name;
 use crate::labels;
+use crate::names::full_name;
 use crate::snapshots::{Result, Snapshots};
 use crate::status::SnapshotError;
 

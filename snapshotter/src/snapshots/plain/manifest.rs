@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::stack::Layer;
 use crate::labels::{self, Labels};
-use crate::repositories::chain;
+use crate::names::chain;
 
 const GZIP: [&str; 2] =
     ["application/vnd.oci.image.layer.v1.tar+gzip", "application/vnd.docker.image.rootfs.diff.tar.gzip"];

@@ -1,6 +1,7 @@
 //! Why a plain image is unpacked. The log of a pull and `shoal-node doctor` say the same, because both ask here.
 
 use std::io;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_host::{input, private, text};
@@ -12,8 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::manifest::{Pulled, hex};
 use super::mirror::Mirror;
 use super::stack::blobs_of;
-use super::{MIN_REMAINING, check_readable, cluster, detect, signed};
-use crate::config::Settings;
+use super::{MIN_REMAINING, Options, check_readable, cluster, detect, signed};
 use crate::hosts::saved_runtime;
 use crate::layout::Layout;
 
@@ -101,42 +101,53 @@ fn file_name(manifest: &str) -> Result<String> {
     Ok(format!("not-lazy-{}", hex(manifest)?))
 }
 
-/// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its registry is not asked.
-pub async fn forecast(
-    settings: &Settings,
-    route: Option<&Route>,
-    image: &Reference,
-    digest: &str,
-    manifest: &Manifest,
-) -> Result<&'static str, NotLazy> {
-    if let Some(handler) = saved_runtime(&Layout::new(&settings.config.root).hosts()).foreign_handler {
-        return Err(NotLazy::ForeignHandler(handler));
-    }
-    let pulled = Pulled::of_manifest(digest, manifest)?;
-    let by_signature = async {
-        ensure!(!settings.plain.index_keys.is_empty(), NotLazy::Off);
-        let route = route.context(NotLazy::Unasked)?;
-        signed::forecast(&settings.plain.index_keys, route, &pulled).await
-    };
-    let Err(unsigned) = by_signature.await else { return Ok("by its signed layer indexes") };
-    forecast_unsigned(settings, route, image, &pulled).await.map_err(|other| NotLazy::from(unsigned).or(other))
+/// The settings of a node that decide whether a plain image is lazy.
+#[derive(Debug)]
+pub struct Forecaster {
+    pub(crate) options: Options,
+    pub(crate) layout: Layout,
+    /// The `data_dir` of the node's mirror.
+    pub(crate) mirror: PathBuf,
 }
 
-async fn forecast_unsigned(
-    settings: &Settings,
-    route: Option<&Route>,
-    image: &Reference,
-    pulled: &Pulled,
-) -> Result<&'static str, NotLazy> {
-    if let Some(route) = route.filter(|_| pulled.plain == pulled.layers.len())
-        && detect::find(&settings.plain, route, pulled, image).await?.is_some()
-    {
-        return Ok("by its attached Nydus image");
+impl Forecaster {
+    /// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its registry is not asked.
+    pub async fn forecast(
+        &self,
+        route: Option<&Route>,
+        image: &Reference,
+        digest: &str,
+        manifest: &Manifest,
+    ) -> Result<&'static str, NotLazy> {
+        if let Some(handler) = saved_runtime(&self.layout.hosts()).foreign_handler {
+            return Err(NotLazy::ForeignHandler(handler));
+        }
+        let pulled = Pulled::of_manifest(digest, manifest)?;
+        let by_signature = async {
+            ensure!(!self.options.index_keys.is_empty(), NotLazy::Off);
+            let route = route.context(NotLazy::Unasked)?;
+            signed::forecast(&self.options.index_keys, route, &pulled).await
+        };
+        let Err(unsigned) = by_signature.await else { return Ok("by its signed layer indexes") };
+        self.forecast_unsigned(route, image, &pulled).await.map_err(|other| NotLazy::from(unsigned).or(other))
     }
-    let claims = cluster::find_claims(&settings.plain, &Mirror::at(&settings.mirror), pulled, image).await?;
-    let layers = cluster::indexed_layers(pulled, claims)?;
-    if let Some(route) = route {
-        check_readable(route, blobs_of(&layers)).await?;
+
+    async fn forecast_unsigned(
+        &self,
+        route: Option<&Route>,
+        image: &Reference,
+        pulled: &Pulled,
+    ) -> Result<&'static str, NotLazy> {
+        if let Some(route) = route.filter(|_| pulled.plain == pulled.layers.len())
+            && detect::find(&self.options, route, pulled, image).await?.is_some()
+        {
+            return Ok("by its attached Nydus image");
+        }
+        let claims = cluster::find_claims(&self.options, &Mirror::at(&self.mirror), pulled, image).await?;
+        let layers = cluster::indexed_layers(pulled, claims)?;
+        if let Some(route) = route {
+            check_readable(route, blobs_of(&layers)).await?;
+        }
+        Ok("by the cluster's layer indexes")
     }
-    Ok("by the cluster's layer indexes")
 }

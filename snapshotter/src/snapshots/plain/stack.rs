@@ -28,7 +28,7 @@ use crate::daemons::bootstrap;
 use crate::labels::{self, Labels};
 use crate::layout::Layout;
 use crate::meta::Record;
-use crate::repositories::chain;
+use crate::names::chain;
 use crate::snapshots::estargz::TempBootstrap;
 use crate::status::SnapshotError;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nydus_registry::hosts::{self, Hosts};
 use nydus_registry::registry::Reference;
 
-use crate::repositories::name_of;
+use crate::names::name_of;
 
 /// Beyond this many names, all are forgotten.
 const MAX_NAMES: usize = 4096;

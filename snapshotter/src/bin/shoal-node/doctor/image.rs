@@ -14,7 +14,7 @@ use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
 use nydus_snapshotter::layout::Layout;
-use nydus_snapshotter::snapshots::plain::{self, NotLazy};
+use nydus_snapshotter::snapshots::plain::NotLazy;
 use nydusd::config::Template;
 
 use super::{Findings, services};
@@ -128,7 +128,7 @@ async fn format(
     if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
         let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
             || matches!(
-                plain::forecast(settings, None, image, digest, manifest).await,
+                settings.forecaster().forecast(None, image, digest, manifest).await,
                 Err(NotLazy::ForeignHandler(_))
             );
         if !is_vetoed {
@@ -140,7 +140,7 @@ async fn format(
         Some(NotLazy::Stored) => ("was unpacked", NotLazy::Stored),
         Some(reason) => ("was downloaded whole when this node pulled it", reason),
         None if *hides_nydus && detects => return Some("by the Nydus image in its image index"),
-        None => match plain::forecast(settings, route, image, digest, manifest).await {
+        None => match settings.forecaster().forecast(route, image, digest, manifest).await {
             Ok(format) => return Some(format),
             Err(reason) => ("does not load lazily, and is downloaded whole", reason),
         },

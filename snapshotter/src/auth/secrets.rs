@@ -15,8 +15,9 @@ use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
 use crate::auth::providers::matches_image;
+use crate::kubernetes;
 use crate::labels::PullSecret;
-use crate::repositories::name_of;
+use crate::names::name_of;
 
 /// The types of pull Secrets. A field selector takes only one.
 const TYPES: [&str; 2] = ["kubernetes.io/dockerconfigjson", "kubernetes.io/dockercfg"];
@@ -122,7 +123,7 @@ impl Secrets {
 
     /// Lists the Secrets unless there is a `version`, and applies changes until the server ends the watch.
     async fn follow(&self, kubeconfig: &Path, kind: &'static str, version: &mut Option<String>) -> anyhow::Result<()> {
-        let (api, selector) = (Api::<Secret>::all(super::client(kubeconfig).await?), format!("type={kind}"));
+        let (api, selector) = (Api::<Secret>::all(kubernetes::client(kubeconfig).await?), format!("type={kind}"));
         let from = match version.take() {
             Some(version) => version,
             None => self.list(&api, kind, &selector).await?,

@@ -1,25 +1,18 @@
 //! Creates a Warning Event on the Node when reads of an image fail.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, PostParams};
 use nydus_host::text;
 
 use crate::daemons::Daemons;
 use crate::daemons::failures::FailedReads;
+use crate::kubernetes;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two Events for one image and cause.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
-const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// Characters of a message; the API accepts 1 KiB.
-const MAX_MESSAGE: usize = 900;
-
 /// Never returns.
 pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) {
     let (mut sent, mut warned) = (HashMap::<_, (u64, Instant)>::new(), false);
@@ -37,7 +30,7 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
             }
             let FailedReads { image, cause, count, error, .. } = &failed;
             let message = format!("Containers of {image} got I/O errors ({cause}, {count} so far): {error}");
-            if let Err(error) = create(&kubeconfig, &node, "ImageReadFailed", &message).await {
+            if let Err(error) = kubernetes::create_event(&kubeconfig, &node, "ImageReadFailed", &message).await {
                 if !std::mem::replace(&mut warned, true) {
                     tracing::warn!(
                         error = text::report(&*error),
@@ -50,33 +43,4 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
             sent.insert(key(&failed), (failed.count, Instant::now()));
         }
     }
-}
-
-/// Creates a Warning on the Node.
-pub(crate) async fn create(kubeconfig: &Path, node: &str, reason: &str, message: &str) -> anyhow::Result<()> {
-    let now = Some(Time(Timestamp::now()));
-    let named = |text: &str| Some(text.to_owned());
-    let event = Event {
-        metadata: ObjectMeta { generate_name: Some(format!("{node}.")), ..ObjectMeta::default() },
-        // kubelet too uses the name as UID, and `kubectl describe node` looks for it.
-        involved_object: ObjectReference {
-            kind: named("Node"),
-            name: named(node),
-            uid: named(node),
-            ..ObjectReference::default()
-        },
-        type_: named("Warning"),
-        reason: named(reason),
-        message: Some(text::printable(message).chars().take(MAX_MESSAGE).collect()),
-        source: Some(EventSource { component: named("nydus-snapshotter"), host: named(node) }),
-        count: Some(1),
-        first_timestamp: now.clone(),
-        last_timestamp: now,
-        ..Event::default()
-    };
-    let create = async {
-        Api::namespaced(super::client(kubeconfig).await?, "default").create(&PostParams::default(), &event).await?;
-        Ok(())
-    };
-    tokio::time::timeout(API_TIMEOUT, create).await?
 }

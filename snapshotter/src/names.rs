@@ -1,0 +1,22 @@
+//! The names of repositories, images and layers.
+
+use nydus_rafs::Algorithm;
+use nydus_registry::registry::Reference;
+
+/// Returns `registry/repository`.
+pub(crate) fn name_of(image: &Reference) -> String {
+    format!("{}/{}", image.registry(), image.repository())
+}
+
+/// Returns a name that is the same for all spellings of a reference. As for containerd, a tag beside a digest does not count.
+pub(crate) fn full_name(image: &Reference) -> String {
+    format!("{} {}", name_of(image), image.target())
+}
+
+/// Turns diff IDs into chain IDs, as the OCI image specification defines them.
+pub(crate) fn chain(mut ids: Vec<String>) -> Vec<String> {
+    for at in 1..ids.len() {
+        ids[at] = format!("sha256:{}", Algorithm::Sha256.digest(format!("{} {}", ids[at - 1], ids[at]).as_bytes()));
+    }
+    ids
+}
